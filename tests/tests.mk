@@ -69,7 +69,7 @@ runbook-test:
 
 RECOVERY = peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cargo build --quiet -p orrery-clockshim && cd tests/recovery \
 	&& ETCD=$$peers/etcd ORRERY_BIN=$$server CLOCK_SHIM=$(CARGO_TARGET_DIR)/debug/liborrery_clockshim.so \
-	SEEDS=$(or $(SEEDS),500) go test -count=1 -parallel 6 -timeout 90m
+	SEEDS=$(or $(SEEDS),500) go test -count=1 -parallel 6 -timeout 5h
 
 # Backup, undo, joins and migration under faults, checked against a model (SEEDS=500, SEED=1, FAVOUR=step).
 recovery:

@@ -25,7 +25,8 @@ use crate::{
 };
 
 pub use quarantine::{
-    count_quarantined, former_data, has_former_data, is_quarantined, quarantine, set_aside_removed,
+    Removal, count_quarantined, excluded_data, former_data, has_former_data, is_quarantined,
+    quarantine, set_aside_removed,
 };
 pub use records::IdentityFile;
 pub use recovery::find_abandoned;

@@ -21,7 +21,7 @@ use nix::{
     fcntl::{FallocateFlags, fallocate},
 };
 
-pub use atomic::{AtomicFile, IfExists, write_atomic};
+pub use atomic::{AtomicFile, IfExists, write_atomic, write_keeping_access};
 
 /// Attempts of [`remove_busy_dir`].
 const REMOVE_ATTEMPTS: usize = 100;

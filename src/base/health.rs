@@ -9,6 +9,7 @@ mod network;
 mod progress;
 mod quorum;
 mod resources;
+mod restarts;
 mod row;
 mod security;
 mod skipped;
@@ -121,6 +122,7 @@ impl Observation {
             progress::check,
             network::check,
             certificates::check,
+            restarts::check,
             resources::check,
             features::check,
             security::check,
@@ -129,6 +131,7 @@ impl Observation {
         let mut findings: Vec<Finding> = checks.iter().flat_map(|check| check(&cluster)).collect();
         findings.sort_by_key(|finding| finding.severity);
         findings.dedup();
+        restarts::defer_advice(&cluster, &mut findings);
         let verdict = match findings.first().map(|finding| finding.severity) {
             Some(Severity::Critical) => Verdict::NotServing,
             Some(Severity::Warning) => Verdict::NeedsAttention,

@@ -39,7 +39,7 @@ use build::{client_config, server_config};
 pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, have_common_ca};
 pub use client::{DialFlags, DialTls};
 pub use expiring::{Expiring, Expiry};
-pub use expiry::{LoadedCertificates, file_expiry};
+pub use expiry::{LoadedCertificates, file_expiries};
 pub use generate::{CertificateAuthority, Usage, covers_hosts};
 pub use go_errors::go_error;
 pub use identity::{NameSource, UriPrefix};

@@ -8,7 +8,7 @@ use std::{
     process::ExitCode,
 };
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use clap::Parser;
 
 use base::small_file;
@@ -68,7 +68,10 @@ fn generate(args: &Arguments) -> anyhow::Result<usize> {
     let all_hosts = if args.renew { hosts_to_renew(args)? } else { args.hosts.clone() };
     let created = DirBuilder::new().recursive(true).mode(0o755).create(out);
     created.with_context(|| format!("--out {}", out.display()))?;
-    let cas = CaSet::open_or_create(out, args.years, args.separate_peer_ca)?;
+    let cas = match args.renew {
+        true => cas_to_renew_with(args)?,
+        false => CaSet::open_or_create(out, args.years, args.separate_peer_ca)?,
+    };
     if cas.is_shared() {
         eprintln!("{SHARED_CA}");
     }
@@ -116,6 +119,24 @@ fn hosts_to_renew(args: &Arguments) -> anyhow::Result<Vec<String>> {
     hosts.sort();
     hosts.dedup();
     Ok(hosts)
+}
+
+/// Opens the CAs. Fails if one has expired, or is being replaced.
+fn cas_to_renew_with(args: &Arguments) -> anyhow::Result<CaSet> {
+    const PAGE: &str = "docs/operate/change-tls.md#replace-a-ca";
+    let cas = CaSet::open(&args.out, args.years)?;
+    for (name, ca) in [
+        ("server.crt", cas.clients()),
+        ("peer.crt", cas.peers()),
+        ("etcdclient.crt", cas.clients()),
+    ] {
+        ensure!(
+            ca.has_issued(&args.out.join(name)),
+            "{name} is from another CA; renew it there, or finish {PAGE}"
+        );
+        ensure!(ca.is_valid(), "the CA of {name} has expired or is not yet valid; follow {PAGE}");
+    }
+    Ok(cas)
 }
 
 fn signed_by_client_ca(out: &Path, name: &str) -> bool {
@@ -175,6 +196,30 @@ mod tests {
         assert_eq!(trusted(out), ["server peer etcdclient", "server etcdclient", "peer"]);
         std::fs::remove_file(out.join("peer-ca.key")).unwrap();
         assert!(generate(&renew).unwrap_err().to_string().ends_with("peer-ca.key"));
+    }
+
+    #[test]
+    fn renewal_keeps_trust_issuer_and_access_while_a_ca_is_replaced() {
+        use std::{fs, os::unix::fs::PermissionsExt};
+
+        let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
+        let [old, new] = dirs.each_ref().map(TempDir::path);
+        for dir in [old, new] {
+            generate(&arguments(dir, &["m1"])).unwrap();
+        }
+        for name in ["ca.crt", CLIENT_CA_FILE, PEER_CA_FILE] {
+            let both = [old, new].map(|dir| fs::read(dir.join(name)).unwrap()).concat();
+            fs::write(old.join(name), both).unwrap();
+        }
+        fs::set_permissions(old.join("peer.key"), fs::Permissions::from_mode(0o640)).unwrap();
+        let renew = Arguments { renew: true, ..arguments(old, &[]) };
+        for args in [&renew, &arguments(old, &["m1"])] {
+            generate(args).unwrap();
+            assert_eq!(trusted(old), ["server peer etcdclient", "server etcdclient", "peer"]);
+        }
+        assert_eq!(old.join("peer.key").metadata().unwrap().permissions().mode() & 0o777, 0o640);
+        fs::copy(new.join("peer.crt"), old.join("peer.crt")).unwrap();
+        assert!(generate(&renew).unwrap_err().to_string().starts_with("peer.crt is from another"));
     }
 
     /// Returns the certificates that each of `ca.crt`, `client-ca.crt` and `peer-ca.crt` verifies.

@@ -244,6 +244,27 @@ fn notifies_systemd_of_ready_and_stopping() {
     assert!(child.wait().unwrap().success());
 }
 
+#[test]
+fn waiting_member_gives_systemd_the_reason() {
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("notify");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    std::fs::write(dir.path().join("token"), "0123456789abcdef").unwrap();
+    // The other member accepts connections, but never responds.
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let members = format!("--members=other=http://{}", other.local_addr().unwrap());
+    let mut command = orrery(dir.path());
+    command.args(ANY_PORTS).args([&members, "--join-token-file=token"]);
+    let mut child = command.env("NOTIFY_SOCKET", &path).spawn().unwrap();
+    socket.set_read_timeout(Some(std::time::Duration::from_mins(1))).unwrap();
+    let mut text = [0; 256];
+    let length = socket.recv(&mut text);
+    child.kill().unwrap();
+    child.wait().unwrap();
+    let text = String::from_utf8_lossy(&text[..length.unwrap()]);
+    assert_eq!(text, "STATUS=contacting the listed members\n");
+}
+
 /// Container images and pods invoke the binary as `etcd`.
 #[test]
 fn runs_when_invoked_as_etcd() {

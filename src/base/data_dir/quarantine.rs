@@ -19,6 +19,18 @@ const QUARANTINE_PREFIX: &str = "damaged-";
 /// Name prefix of the directory with the files of a removed member. A timestamp follows.
 const REMOVED_PREFIX: &str = "removed-";
 
+/// The same for [`Removal::Forced`]. It extends [`REMOVED_PREFIX`], which earlier releases know.
+const EXCLUDED_PREFIX: &str = "removed-by-force-";
+
+/// How a member has left its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Removal {
+    /// By a membership change, so the cluster has all writes that the member acknowledged.
+    Agreed,
+    /// By a forced recovery, so the member may have the only copy of some writes.
+    Forced,
+}
+
 /// A member's files. The identity file is moved first, so leftovers of a crash belong to no member.
 /// The keys are moved last, so those leftovers stay readable.
 const MEMBER_FILES: [&str; 7] =
@@ -74,6 +86,11 @@ pub fn former_data(path: &Path) -> Vec<PathBuf> {
     [list(path, QUARANTINE_PREFIX), list(path, REMOVED_PREFIX)].concat()
 }
 
+/// Returns the directories in `path` with the files of members that were removed by force.
+pub fn excluded_data(path: &Path) -> Vec<PathBuf> {
+    list(path, EXCLUDED_PREFIX)
+}
+
 fn list(path: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let matching = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
@@ -89,15 +106,25 @@ pub fn quarantine(path: &Path, log_dir: Option<&Path>) -> Result<PathBuf, Error>
     set_aside(path, log_dir, QUARANTINE_PREFIX)
 }
 
-/// Like [`quarantine`], for a removed member. Deletes the files of earlier removals, so that
+/// Like [`quarantine`], for a removed member. Deletes the files of earlier agreed removals, so that
 /// repeated scaling does not fill the disk.
 ///
 /// # Errors
 /// Fails if the directory is locked or a file cannot be moved or deleted.
-pub fn set_aside_removed(path: &Path, log_dir: Option<&Path>) -> Result<PathBuf, Error> {
+pub fn set_aside_removed(
+    path: &Path,
+    log_dir: Option<&Path>,
+    removal: Removal,
+) -> Result<PathBuf, Error> {
     let dirs = [path].into_iter().chain(log_dir);
-    let earlier: Vec<PathBuf> = dirs.flat_map(|dir| list(dir, REMOVED_PREFIX)).collect();
-    let dest = set_aside(path, log_dir, REMOVED_PREFIX)?;
+    let kept: Vec<PathBuf> = dirs.clone().flat_map(excluded_data).collect();
+    let mut earlier: Vec<PathBuf> = dirs.flat_map(|dir| list(dir, REMOVED_PREFIX)).collect();
+    earlier.retain(|dir| !kept.contains(dir));
+    let prefix = match removal {
+        Removal::Agreed => REMOVED_PREFIX,
+        Removal::Forced => EXCLUDED_PREFIX,
+    };
+    let dest = set_aside(path, log_dir, prefix)?;
     for path in earlier {
         fs::remove_dir_all(&path).map_err(|error| Error::Io { path, error })?;
     }

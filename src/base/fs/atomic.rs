@@ -4,7 +4,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt, fchown},
     path::Path,
 };
 
@@ -67,6 +67,21 @@ impl AtomicFile {
 /// See [`AtomicFile::create`] and [`AtomicFile::commit`].
 pub fn write_atomic(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> io::Result<()> {
     let mut temp = AtomicFile::create(&path.with_added_extension("new"), mode)?;
+    temp.file.write_all(content.as_ref())?;
+    temp.commit(path, IfExists::Replace, drop)
+}
+
+/// Like [`write_atomic`], but an existing file keeps its owner and mode if this user may set them.
+///
+/// # Errors
+/// See [`write_atomic`].
+pub fn write_keeping_access(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> io::Result<()> {
+    let mut temp = AtomicFile::create(&path.with_added_extension("new"), mode)?;
+    if let Ok(old) = path.metadata()
+        && fchown(&temp.file, Some(old.uid()), Some(old.gid())).is_ok()
+    {
+        temp.file.set_permissions(old.permissions())?;
+    }
     temp.file.write_all(content.as_ref())?;
     temp.commit(path, IfExists::Replace, drop)
 }

@@ -18,16 +18,8 @@ pub(super) const REPLACE_CERTIFICATE: &str =
 const REPLACE_CA: &str = "Follow docs/operate/change-tls.md#replace-a-ca";
 
 pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
-    let mut owners: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (member, report) in cluster.reporting() {
-        report
-            .tls_errors
-            .iter()
-            .for_each(|error| owners.entry(error).or_default().push(&member.name));
-    }
-    let unloadable = owners.into_iter().map(|(error, names)| {
-        let message =
-            format!("{} could not restart with the current TLS files: {error}.", names.join(", "));
+    let unloadable = cluster.group_by(|report| &report.tls_errors).map(|(error, names)| {
+        let message = format!("{names} could not restart with the current TLS files: {error}.");
         let fix = "Install the certificate together with its key, or put the earlier files back. \
                    Until then, the earlier ones stay in use.";
         Finding::new(Warning, Code::CertificateUnloadable, message, fix)

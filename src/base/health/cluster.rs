@@ -1,10 +1,12 @@
 //! Combines the reports into one membership list, with each member's reachability.
 
+use std::collections::BTreeMap;
+
 use super::{CertificateRow, MemberRow, Observation};
 use crate::proto::{
     command::{Labels, Role},
     diagnosis::{MemberReport, PeerLink},
-    etcdserverpb::Member,
+    etcdserverpb::{AlarmType, Member},
     health::{Condition, MemberHealthState},
 };
 use crate::types::Format;
@@ -121,6 +123,19 @@ impl<'a> Cluster<'a> {
         self.members.iter().filter(|member| member.is_voter())
     }
 
+    /// Returns the voters that are not known to follow the leader and make progress.
+    pub(super) fn absent_voters(&self) -> impl Iterator<Item = &ClusterMember<'a>> {
+        self.voters().filter(|m| self.follows(m) != Some(true) || m.fault().is_some())
+    }
+
+    /// Returns whether the member reports corrupt data, or has a CORRUPT alarm.
+    pub(super) fn is_corrupt(&self, member: &ClusterMember<'_>) -> bool {
+        let mut alarms = self.reference.into_iter().flat_map(|report| &report.alarms);
+        let care = member.report.and_then(|report| report.care.as_ref());
+        alarms.any(|alarm| alarm.member_id == member.id && alarm.alarm() == AlarmType::Corrupt)
+            || care.is_some_and(|care| !care.damage.is_empty())
+    }
+
     pub(super) fn quorum(&self) -> usize {
         self.voters().count() / 2 + 1
     }
@@ -128,6 +143,20 @@ impl<'a> Cluster<'a> {
     /// Returns the members that have reported, with their reports.
     pub(super) fn reporting(&self) -> impl Iterator<Item = (&ClusterMember<'a>, &'a MemberReport)> {
         self.members.iter().filter_map(|member| Some((member, member.report?)))
+    }
+
+    /// Returns each of the reports' `texts` once, with the names of the members that have it.
+    pub(super) fn group_by(
+        &self,
+        texts: fn(&MemberReport) -> &Vec<String>,
+    ) -> impl Iterator<Item = (&str, String)> {
+        let mut owners: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (member, report) in self.reporting() {
+            for text in texts(report) {
+                owners.entry(text).or_default().push(&member.name);
+            }
+        }
+        owners.into_iter().map(|(text, names)| (text, names.join(", ")))
     }
 
     /// Returns whether the reports come from Orrery's own API.
@@ -172,8 +201,7 @@ impl<'a> Cluster<'a> {
 
     /// Counts only members that make progress, and whose contact with the leader is confirmed.
     pub(super) fn failure_tolerance(&self) -> Option<usize> {
-        let following = self.voters().filter(|member| self.follows(member) == Some(true));
-        let up = following.filter(|member| member.fault().is_none()).count();
+        let up = self.voters().count() - self.absent_voters().count();
         (self.leader != 0 && !self.is_stalled()).then(|| up.saturating_sub(self.quorum()))
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     Code, Finding,
-    Severity::{Critical, Warning},
+    Severity::{Critical, Note, Warning},
     cluster::Cluster,
 };
 use crate::proto::diagnosis::MemberReport;
@@ -19,7 +19,18 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     if let Some(rival) = reports.iter().find(|report| is_split(reference, report)) {
         return vec![split_brain(cluster, reference, rival)];
     }
-    reports.iter().filter_map(|report| difference(cluster, reference, report)).collect()
+    let differences = reports.iter().filter_map(|report| difference(cluster, reference, report));
+    differences.chain(excluded_data(cluster)).collect()
+}
+
+fn excluded_data(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
+    cluster.group_by(|report| &report.excluded_data).map(|(dir, name)| {
+        let message = format!("{name} may have writes that a forced recovery left out, in {dir}.");
+        let fix = format!(
+            "Run `mv {dir} {name}.lost`, and follow docs/recover/split-brain.md#if-the-sides-have-met"
+        );
+        Finding::new(Note, Code::ExcludedData, message, &fix)
+    })
 }
 
 fn ids(report: &MemberReport) -> BTreeSet<u64> {

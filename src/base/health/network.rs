@@ -143,6 +143,10 @@ fn unreachable(cluster: &Cluster<'_>) -> Vec<Finding> {
 /// Returns the advice for members that will not return.
 fn removal(cluster: &Cluster<'_>, gone: &[&ClusterMember<'_>]) -> String {
     let kept = cluster.members.iter().filter(|member| gone.iter().all(|g| g.id != member.id));
+    // The absent members may have the only intact data.
+    if kept.clone().any(|member| cluster.is_corrupt(member)) {
+        return String::new();
+    }
     match cluster.is_orrery() && cluster.members.iter().all(|m| !m.member.name.is_empty()) {
         true => {
             let kept = kept.map(|m| &*m.name).collect::<Vec<_>>().join(",");

@@ -9,6 +9,7 @@ use super::{
     format_age,
 };
 use crate::proto::{
+    command::Role,
     diagnosis::{GrowthForecast, MemberReport},
     etcdserverpb::AlarmType,
 };
@@ -42,7 +43,12 @@ fn raise_quota(cluster: &Cluster<'_>) -> String {
     const MIB: u64 = 1 << 20;
     let reports = || cluster.reporting().map(|(_, report)| report);
     let stores = || reports().filter_map(|report| report.care.as_ref()?.capacity);
-    if !cluster.can_set_capacity() {
+    if cluster.observation.is_denied {
+        return "Run this command as root, to see how to raise the quota.".to_owned();
+    }
+    let is_overridden =
+        stores().any(|store| store.cluster.is_some_and(|c| c.quota_bytes.is_some()));
+    if !cluster.can_set_capacity() && !is_overridden {
         return "Restart the members one at a time with a larger `--quota-backend-bytes=BYTES`, once \
                 all are up. To free space instead, see docs/operate/maintenance.md#space-quota.".to_owned();
     }
@@ -53,6 +59,9 @@ fn raise_quota(cluster: &Cluster<'_>) -> String {
     // The margin keeps the command valid while the disks fill further.
     let room = stores().filter_map(|store| store.room()).min().unwrap_or(u64::MAX) / 10 * 9;
     let (start, quota) = match room / 3 * 2 >= current {
+        true if !cluster.can_set_capacity() => {
+            ("Start or upgrade all members, and run", wanted.min(room))
+        }
         true => ("Run", wanted.min(room)),
         false => ("Enlarge the disks, and run", wanted),
     };
@@ -99,6 +108,7 @@ fn alarms(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
     cluster.reference.into_iter().flat_map(|report| &report.alarms).map(|alarm| {
         let (name, kind) = (cluster.name(alarm.member_id), alarm.alarm());
         let report = cluster.get(alarm.member_id).and_then(|member| member.report);
+        let stores = cluster.voters().filter(|member| member.labels.role() != Role::Witness);
         let fix = match kind {
             AlarmType::Nospace if report.is_some_and(|r| r.disk_free < 2 * r.disk_reserve) => {
                 "Free space on its disk, then run `etcdctl alarm disarm`.".to_owned()
@@ -111,13 +121,16 @@ fn alarms(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
             AlarmType::Nospace => {
                 format!("{} Then run `etcdctl alarm disarm`.", raise_quota(cluster))
             }
-            _ if cluster.get(alarm.member_id).is_none() || cluster.voters().count() < 3 => {
+            _ if cluster.get(alarm.member_id).is_none() || stores.count() < 3 => {
                 "No majority shows whose data is right. Keep all data, and see \
                  docs/recover/data-corruption.md"
                     .to_owned()
             }
+            _ if cluster.absent_voters().any(|member| member.id != alarm.member_id) => {
+                "Keep all data, and start the other members first.".to_owned()
+            }
             _ => format!(
-                "Run `etcdctl member remove {:x}` and `etcdctl alarm disarm`, then replace it.",
+                "Run `etcdctl member remove {:x} && etcdctl alarm disarm`, then replace it.",
                 alarm.member_id
             ),
         };

@@ -57,7 +57,17 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         .chain(audit_failures(cluster))
         .chain(audit_ended(cluster))
         .chain(encryption(cluster))
+        .chain(key_files(cluster))
         .collect()
+}
+
+/// Members often share a file, so there is one finding per description.
+fn key_files(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
+    cluster.group_by(|report| &report.changed_key_files).map(|(change, names)| {
+        let fix = "Put the earlier file back. To change the key, give all members the new file, \
+                   and restart them one at a time.";
+        Finding::new(Warning, Code::KeyFileChanged, format!("{names}: {change}."), fix)
+    })
 }
 
 fn audit_failures(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {

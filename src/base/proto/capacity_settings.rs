@@ -15,6 +15,16 @@ impl Capacity {
             retention: new.retention.or(self.retention.filter(|_| !change.reset_retention)),
         }
     }
+
+    /// Returns the quota of a member with this `--quota-backend-bytes`. A negative one is disabled.
+    pub fn effective_quota(&self, flag: i64) -> i64 {
+        self.quota_bytes.unwrap_or(flag)
+    }
+
+    /// Returns the retention of a member with this `--auto-compaction-retention`.
+    pub fn effective_retention(&self, flag: CompactionRetention) -> CompactionRetention {
+        self.retention.unwrap_or(flag)
+    }
 }
 
 impl fmt::Display for Capacity {
@@ -65,12 +75,14 @@ impl MemberCapacity {
     /// Returns the quota in effect, in bytes, if there is one.
     pub fn quota(&self) -> Option<u64> {
         let cluster = self.cluster.unwrap_or_default();
-        cluster.quota_bytes.unwrap_or(self.flag_quota_bytes).try_into().ok()
+        cluster.effective_quota(self.flag_quota_bytes).try_into().ok()
     }
 
     /// Returns the retention in effect.
     pub fn retention(&self) -> CompactionRetention {
-        self.cluster.unwrap_or_default().retention.or(self.flag_retention).unwrap_or_default()
+        self.cluster
+            .unwrap_or_default()
+            .effective_retention(self.flag_retention.unwrap_or_default())
     }
 
     /// Returns the size in bytes at which the store would reach the disk's reserve, if it is known.

@@ -54,24 +54,28 @@ impl CaSet {
             if is_shared && path.exists() {
                 fs::remove_file(&path).map_err(io_err)?;
             }
-            Some(CertificateAuthority::open_named(
-                dir,
-                "peer-ca",
-                "orrery peer CA",
-                super::generate::YEAR * years,
-            )?)
+            Some(peer_ca(dir, years)?)
         };
         let peer_pem = peers.as_ref().map(CertificateAuthority::certificate);
         if let Some(peer_pem) = peer_pem.filter(|_| clients.is_new()) {
             write(&dir.join(CA_FILE), &[clients.certificate(), peer_pem].concat(), 0o644)?;
         }
         let all = clients.certificate();
-        let client_pem = peer_pem.map(|s| all.replace(s, "")).filter(|s| !s.trim().is_empty());
+        let client_pem = peer_pem.map(|peers| without(all, peers)).filter(|s| !s.trim().is_empty());
         let (client_pem, path) = (client_pem.as_deref().unwrap_or(all), dir.join(CLIENT_CA_FILE));
         if fs::read_to_string(&path).ok().as_deref() != Some(client_pem) {
             write(&path, client_pem, 0o644)?;
         }
         Ok(CaSet { clients, peers })
+    }
+
+    /// Opens the CAs of a directory that has them, and leaves the files of trusted CAs alone.
+    ///
+    /// # Errors
+    /// Fails if a file is invalid or cannot be read.
+    pub fn open(dir: &Path, years: u32) -> Result<CaSet, Error> {
+        let peers = dir.join("peer-ca.key").exists().then(|| peer_ca(dir, years)).transpose()?;
+        Ok(CaSet { clients: CertificateAuthority::open_or_create(dir, years)?, peers })
     }
 
     /// Returns the CA for server and client certificates.
@@ -88,6 +92,22 @@ impl CaSet {
     pub fn is_shared(&self) -> bool {
         self.peers.is_none()
     }
+}
+
+fn peer_ca(dir: &Path, years: u32) -> Result<CertificateAuthority, Error> {
+    CertificateAuthority::open_named(
+        dir,
+        "peer-ca",
+        "orrery peer CA",
+        super::generate::YEAR * years,
+    )
+}
+
+/// Removes each certificate of `others` from `bundle`. There are several while a CA is replaced.
+fn without(bundle: &str, others: &str) -> String {
+    let certificates = others.split_inclusive("-----END CERTIFICATE-----\n");
+    let certificates = certificates.map(str::trim_start).filter(|pem| pem.contains("-----BEGIN"));
+    certificates.fold(bundle.to_owned(), |rest, pem| rest.replace(pem, ""))
 }
 
 /// Returns true if two CA bundles have a CA in common; false if either is unreadable.

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::x509;
-use crate::{proto::connect::CertificateEnd, small_file};
+use super::{chain::Certificate, generate::has_signed, read, x509};
+use crate::proto::connect::CertificateEnd;
 
 /// The certificates that a member presents and trusts, beside those in its files.
 #[derive(Clone, Debug, Default)]
@@ -27,12 +27,28 @@ impl FromIterator<LoadedCertificates> for LoadedCertificates {
     }
 }
 
-/// Returns when the file that `flag` names becomes unusable, in Unix seconds. A chain ends with
-/// its first certificate that expires, and a CA bundle with its last. `None` if it is unreadable.
-pub fn file_expiry(flag: &str, path: &Path) -> Option<CertificateEnd> {
-    let pem = small_file::read_pem(path).ok()?;
-    let is_bundle = flag.ends_with("ca-file") || flag == "cacert";
-    let all = x509::lifetimes(&pem);
-    let (end, lifetime) = if is_bundle { all.max() } else { all.min() }?;
-    Some(CertificateEnd { of: format!("--{flag}"), end, lifetime })
+/// Returns when the files of one side of a connection become unusable, by their flags. A chain ends
+/// with its first certificate that expires. A CA bundle ends with the CA that signed one of the
+/// chains, or else with its last. Unreadable files are left out.
+pub fn file_expiries(files: &[(&str, impl AsRef<Path>)]) -> Vec<CertificateEnd> {
+    let is_bundle = |flag: &str| flag.ends_with("ca-file") || flag == "cacert";
+    let files = Vec::from_iter(
+        files
+            .iter()
+            .map(|(flag, path)| (*flag, read::roots("", path.as_ref()).unwrap_or_default())),
+    );
+    let lifetime = |certificate: &Certificate| x509::lifetime(&certificate.der);
+    let expiry = |(flag, certificates): &(&str, Vec<Certificate>)| {
+        let of_issuers =
+            files.iter().filter(|(flag, _)| !is_bundle(flag)).filter_map(|(_, chain)| {
+                let issuers =
+                    certificates.iter().filter(|ca| chain.iter().any(|c| has_signed(ca, c)));
+                issuers.filter_map(lifetime).max()
+            });
+        let all = certificates.iter().filter_map(lifetime);
+        let (end, lifetime) =
+            if is_bundle(flag) { of_issuers.min().or(all.max()) } else { all.min() }?;
+        Some(CertificateEnd { of: format!("--{flag}"), end, lifetime })
+    };
+    files.iter().filter_map(expiry).collect()
 }

@@ -158,13 +158,22 @@ impl CertificateAuthority {
     /// Returns true if this CA signed `cert` under the wrong issuer name, as earlier releases did
     /// with externally created CAs.
     pub fn has_wrong_issuer(&self, cert: &Path) -> bool {
-        let certificate = CertificateDer::from_pem_file(cert).ok();
-        let certificate = certificate.and_then(|certificate| Certificate::parse(&certificate));
-        let algorithms = provider().signature_verification_algorithms.all;
-        certificate.is_some_and(|certificate| {
-            certificate.issuer != self.certificate.subject
-                && self.certificate.key.verify(&certificate.signature, algorithms).is_ok()
-        })
+        self.signed(cert).is_some_and(|certificate| certificate.issuer != self.certificate.subject)
+    }
+
+    /// Returns true if this CA signed the first certificate in the file `cert`.
+    pub fn has_issued(&self, cert: &Path) -> bool {
+        self.signed(cert).is_some()
+    }
+
+    /// Returns true if the CA's own certificate is currently valid.
+    pub fn is_valid(&self) -> bool {
+        self.certificate.is_valid_at(UnixTime::now())
+    }
+
+    fn signed(&self, cert: &Path) -> Option<Certificate> {
+        let certificate = Certificate::parse(&CertificateDer::from_pem_file(cert).ok()?)?;
+        has_signed(&self.certificate, &certificate).then_some(certificate)
     }
 
     /// Replaces the issuer with the CA's exact subject bytes and signs the certificate again. rcgen
@@ -183,6 +192,11 @@ impl CertificateAuthority {
         let signature = der::encode(der::BIT_STRING, &[&[0], signature.as_slice()].concat());
         Ok(der::encode(der::SEQUENCE, &[&tbs, algorithm, &signature].concat()))
     }
+}
+
+/// Returns true if `certificate` has a signature by the key of `ca`.
+pub(super) fn has_signed(ca: &Certificate, certificate: &Certificate) -> bool {
+    ca.key.verify(&certificate.signature, provider().signature_verification_algorithms.all).is_ok()
 }
 
 fn named_pair(dir: &Path, name: &str) -> CertPair {
@@ -250,9 +264,9 @@ fn ca_params(validity: Duration) -> Result<CertificateParams, Error> {
     Ok(params)
 }
 
-/// Writes a file atomically, via a temporary file and a rename.
+/// Writes a file atomically. Whoever could read the earlier one can read the new one.
 pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
-    crate::fs::write_atomic(path, content, mode)
+    crate::fs::write_keeping_access(path, content, mode)
         .map_err(|error| Error::Write { path: path.to_owned(), error })
 }
 

@@ -20,11 +20,13 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{Error, LoadedCertificates, file_expiry, files_dependency};
-use crate::proto::connect::CertificateEnd;
+use super::{Error, LoadedCertificates, file_expiries, files_dependency};
 
 /// Time after which a handshake proceeds with the loaded configuration.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Time between attempts to load files that are invalid and unchanged.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 type Build<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
@@ -45,6 +47,8 @@ struct Check {
     started: Instant,
     /// File stamps at the last load attempt, whether or not it succeeded.
     stamps: Vec<Stamp>,
+    /// The time of that attempt.
+    attempted: Instant,
 }
 
 /// Identifies a version of a file by inode, size, mtime and ctime; `None` if it does not exist.
@@ -60,8 +64,9 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         build: Build<T>,
     ) -> Result<Reloader<T>, Error> {
         // Stamp before reading, so that a concurrent change triggers another reload.
-        let check = Check { started: Instant::now(), stamps: stamps(&paths) };
-        let in_files = expiries(&certificate_files);
+        let started = Instant::now();
+        let check = Check { started, attempted: started, stamps: stamps(&paths) };
+        let in_files = file_expiries(&certificate_files);
         let loaded = LoadedCertificates { in_use: in_files.clone(), in_files, errors: Vec::new() };
         let loaded = watch::Sender::new(loaded);
         let config = watch::Sender::new(Arc::new(build()?));
@@ -106,7 +111,7 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         let spawned = thread::Builder::new().name("tls-reload".to_owned()).spawn(move || {
             let _pending = files_dependency().begin();
             check.started = Instant::now();
-            self.reload(&mut check.stamps);
+            self.reload(&mut check);
             self.is_slow.store(check.started.elapsed() >= CHECK_TIMEOUT, Ordering::Relaxed);
             drop((check, finish));
         });
@@ -116,16 +121,19 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         }
     }
 
-    /// Loads the files, unless they were loaded with the stamps `known`.
-    fn reload(&self, known: &mut Vec<Stamp>) {
+    /// Loads the files, unless they were loaded by an earlier `check`.
+    fn reload(&self, check: &mut Check) {
         let stamps = stamps(&self.paths);
-        let has_changed = stamps != *known;
+        let has_changed = stamps != check.stamps;
         // An error such as a lack of file descriptors can end without a change to the files.
-        if !has_changed && self.loaded.borrow().errors.is_empty() {
+        let should_retry =
+            !self.loaded.borrow().errors.is_empty() && check.attempted.elapsed() >= RETRY_INTERVAL;
+        if !has_changed && !should_retry {
             return;
         }
-        *known = stamps;
-        let in_files = expiries(&self.certificate_files);
+        check.stamps = stamps;
+        check.attempted = check.started;
+        let in_files = file_expiries(&self.certificate_files);
         let (in_use, errors) = match (self.build)() {
             Ok(config) => {
                 self.config.send_replace(Arc::new(config));
@@ -141,10 +149,6 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         };
         self.loaded.send_replace(LoadedCertificates { in_use, in_files, errors });
     }
-}
-
-fn expiries(files: &[(&'static str, PathBuf)]) -> Vec<CertificateEnd> {
-    files.iter().filter_map(|(flag, path)| file_expiry(flag, path)).collect()
 }
 
 fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {

@@ -38,16 +38,14 @@ pub fn expiry(certificate: &[u8]) -> Option<i64> {
 
 /// Returns the expiry of each certificate in a PEM file.
 pub fn expiries(pem: &[u8]) -> impl Iterator<Item = i64> {
-    lifetimes(pem).map(|(end, _)| end)
+    Pem::iter_from_buffer(pem).map_while(Result::ok).filter_map(|block| expiry(&block.contents))
 }
 
-/// Returns the expiry and the lifetime, in seconds, of each certificate in a PEM file.
-pub(super) fn lifetimes(pem: &[u8]) -> impl Iterator<Item = (i64, i64)> {
-    Pem::iter_from_buffer(pem).map_while(Result::ok).filter_map(|block| {
-        let validity = X509Certificate::from_der(&block.contents).ok()?.1.validity().clone();
-        let end = validity.not_after.timestamp();
-        Some((end, end - validity.not_before.timestamp()))
-    })
+/// Returns a certificate's expiry and its lifetime, in seconds.
+pub(super) fn lifetime(certificate: &[u8]) -> Option<(i64, i64)> {
+    let validity = X509Certificate::from_der(certificate).ok()?.1.validity().clone();
+    let end = validity.not_after.timestamp();
+    Some((end, end - validity.not_before.timestamp()))
 }
 
 /// Returns the common name, and the host names and IP addresses, of the first certificate in `pem`.

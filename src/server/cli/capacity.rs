@@ -42,7 +42,8 @@ pub(super) struct Set {
     #[arg(long, group = "setting", value_name = "SIZE", value_parser = parse_quota)]
     quota: Option<i64>,
 
-    /// Compact history that is older than this, such as 30m or 7d. `unlimited` keeps all of it.
+    /// Compact history that is older than this, such as 30m or 7d. Without an earlier period, the
+    /// age counts from now. `unlimited` keeps all of it.
     #[arg(long, group = "setting", value_name = "DURATION", value_parser = parse_period)]
     retention: Option<CompactionRetention>,
 
@@ -93,10 +94,7 @@ fn parse_period(text: &str) -> Result<CompactionRetention, &'static str> {
     if text == "unlimited" {
         return Ok(CompactionRetention::default());
     }
-    let in_days = || {
-        base::duration::parse(&format!("{}h", text.strip_suffix('d')?.parse::<f64>().ok()? * 24.0))
-    };
-    let period = base::duration::parse(text).or_else(in_days);
+    let period = base::duration::parse(text);
     match period.and_then(|period| period.as_millis().try_into().ok()) {
         Some(period_ms @ 1..) => Ok(CompactionRetention { period_ms, revisions: 0 }),
         _ => Err("expected a duration such as 30m, 12h or 7d, or `unlimited`"),

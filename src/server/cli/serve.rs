@@ -140,7 +140,7 @@ fn start(
                 }
                 return Ok(code);
             }
-            ExitAction::Rejoin => auto_rejoin::set_aside_removed(&config)?,
+            ExitAction::Rejoin(removal) => auto_rejoin::set_aside_removed(&config, removal)?,
             ExitAction::Restart => info!("restarting as a single-member cluster"),
         }
     }
@@ -261,11 +261,12 @@ async fn serve(
         }
     };
     info!("member stopped");
-    let (ExitAction::Rejoin, Some(members)) = (action, &config.admin.members) else {
+    let (ExitAction::Rejoin(_), Some(members)) = (action, &config.admin.members) else {
         return Ok(action);
     };
+    let wanted = Box::pin(server.wait_until_wanted(&config, members));
     tokio::select! {
-        wanted = Box::pin(server.wait_until_wanted(&config, members)) => wanted.map(|()| action),
+        removal = wanted => removal.map(ExitAction::Rejoin),
         _ = watchdog.signal() => Ok(ExitAction::Exit(ExitCode::SUCCESS)),
     }
 }

@@ -19,7 +19,7 @@ use futures::{
 use prost::Message;
 
 pub use super::{
-    admin_rpc::{JoinPolicy, Options},
+    admin_rpc::{JoinPolicy, KeyFile, Options},
     membership::{auto_bootstrap, join::request_join},
 };
 pub use overview::{KeyspaceStats, Overview};
@@ -129,6 +129,7 @@ impl Admin {
             join_all([
                 this.clock.run().boxed(),
                 this.activity.run().boxed(),
+                this.activate_restored_capacity().boxed(),
                 timeline::record_changes(&this.status).boxed(),
                 this.backup.run().boxed(),
                 join_all(this.encryption.iter().map(Encryption::run)).map(drop).boxed(),
@@ -164,6 +165,12 @@ impl Admin {
             *leader = resp.ok().and_then(|resp| resp.status).ok_or(Error::Timeout)?;
         }
         Ok((statuses, unresponsive))
+    }
+
+    /// Returns the ID of the history that this member's data belongs to; 0 if it is unknown.
+    pub fn history_id(&self) -> u64 {
+        let owner = history::owner(&self.ctx.storage.snapshot()).unwrap_or_default();
+        owner.history.unwrap_or_default().id
     }
 
     /// Sets the wanted members, and reports how far the membership is from them.

@@ -3,6 +3,7 @@
 //! No request requires a new peer format: callers skip members of older releases that do not
 //! support one.
 
+mod key_file;
 mod options;
 
 use std::{
@@ -13,6 +14,7 @@ use std::{
 
 use futures::future::{BoxFuture, join_all};
 
+pub use key_file::KeyFile;
 pub use options::{JoinPolicy, Options};
 
 use super::{
@@ -27,7 +29,7 @@ use crate::{
 use base::{
     proto::care::{AdminPeerReply, AdminPeerRequest, MemberCare, admin_peer_request::Query},
     sync::watch,
-    types::{Identity, MemberId},
+    types::{Format, Identity, MemberId},
 };
 
 /// Timeout for peer requests that are served from memory.
@@ -85,6 +87,17 @@ impl AdminContext {
     /// Returns the status of each member that responds.
     pub(super) async fn status(&self) -> Vec<MemberCare> {
         self.poll_status().await.0
+    }
+
+    /// Returns the members that prevent the activation of `format`, because they do not respond or
+    /// run an earlier release. There are none once it is active.
+    pub(super) async fn members_without(&self, members: &Members, format: Format) -> Vec<MemberId> {
+        if members.format >= format {
+            return Vec::new();
+        }
+        let mut supporting = self.status().await;
+        supporting.retain(|status| Format::from_wire(status.format) >= format);
+        members.ids().filter(|id| supporting.iter().all(|status| status.id != id.0)).collect()
     }
 
     /// Like `status`, and also returns the names of the members that do not respond at all.

@@ -81,8 +81,8 @@ pub(crate) struct MigrationDeps {
     /// Directory for downloaded snapshots; `None` if the state is in memory.
     pub(crate) dir: Option<PathBuf>,
     pub(crate) rebuild: Option<RebuildConfig>,
-    /// Whether `--auto-compaction-retention` is set on this member.
-    pub(crate) auto_compacts: bool,
+    /// This member's `--auto-compaction-retention`.
+    pub(crate) retention: base::proto::capacity::CompactionRetention,
     pub(crate) exporter: SnapshotExporter,
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,

@@ -101,7 +101,7 @@ impl Quota {
         members: watch::Receiver<Arc<Members>>,
         (settings, disk_paths): (Settings, Vec<PathBuf>),
     ) -> Quota {
-        log_quota(settings.quota_backend_bytes);
+        log_quota(members.borrow().capacity.effective_quota(settings.quota_backend_bytes));
         let estimate =
             Estimate { on_disk: 0, usable: 0, sampled_at: Instant::now(), admitted: u64::MAX };
         let disks = Mutex::new(Disk::all(&disk_paths, settings.disk_reserve_bytes));
@@ -131,11 +131,16 @@ impl Quota {
     /// # Errors
     /// Fails with [`Rejection::NoSpace`], the same error that applying the request would return.
     /// Fails with [`Error::Refused`], and raises no alarm, if the audit log blocks compaction.
+    /// Fails like a linearizable read if the member cannot confirm that its quota is current.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
         if cost == 0 || self.try_reserve(cost) {
             return Ok(());
         }
         if !self.is_alarmed() {
+            // The disk has space, and the quota may have been raised while this member was behind.
+            if self.estimate().fits(cost, u64::MAX) {
+                Box::pin(self.0.reader.view(Freshness::Linearizable)).await?;
+            }
             match Box::pin(self.reclaim_compacted()).await {
                 Ok(()) if self.try_reserve(cost) => return Ok(()),
                 // An alarm would stop writes at all members, and outlast the fault. It is needed
@@ -312,8 +317,8 @@ impl Quota {
 
     /// Returns the quota in bytes, or `None` if it is disabled.
     pub(crate) fn quota(&self) -> Option<u64> {
-        let of_cluster = self.0.members.borrow().capacity.quota_bytes;
-        of_cluster.unwrap_or(self.0.settings.quota_backend_bytes).try_into().ok()
+        let capacity = self.0.members.borrow().capacity;
+        capacity.effective_quota(self.0.settings.quota_backend_bytes).try_into().ok()
     }
 
     fn estimate(&self) -> MutexGuard<'_, Estimate> {

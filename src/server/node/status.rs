@@ -96,7 +96,7 @@ impl StatusHandle {
             applied_index: self.raft.applied().index(),
             is_learner: self.is_learner(),
             sizes: self.storage.sizes(),
-            quota_bytes: self.members.borrow().capacity.quota_bytes.unwrap_or(self.quota_bytes),
+            quota_bytes: self.members.borrow().capacity.effective_quota(self.quota_bytes),
             versions: self.versions(),
             alarms: self.alarms(),
         }

@@ -55,6 +55,15 @@ impl Raft {
         }
     }
 
+    /// Returns why no new connection to the peer can be opened, if so. Keeps the open ones.
+    pub(crate) async fn reconnect_error(&self, id: MemberId) -> Option<String> {
+        let mut error = None;
+        for url in self.0.peers.known_addresses(id) {
+            error = Some(self.0.peers.probe(id, &url).await.err()?.to_string());
+        }
+        error
+    }
+
     /// Sets extra URLs to try while the peer is unreachable at its listed URLs.
     pub(crate) fn set_fallback_urls(&self, id: MemberId, urls: Vec<PeerUrl>) {
         self.0.peers.set_fallback_addresses(id, urls);

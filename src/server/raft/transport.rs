@@ -257,8 +257,8 @@ impl Peers {
         self.inner.peers().get(&member).and_then(|peer| peer.addresses.discovered())
     }
 
-    /// Returns whether exactly this member is listening at `url`.
-    pub(crate) async fn probe(&self, member: MemberId, url: &PeerUrl) -> bool {
+    /// Checks that exactly this member is listening at `url`.
+    pub(crate) async fn probe(&self, member: MemberId, url: &PeerUrl) -> Result<(), PeerError> {
         self.inner.dialer(member, Lane::Control, Arc::default()).probe(url).await
     }
 

@@ -87,8 +87,8 @@ pub(crate) async fn collect(target: &Target) -> Result<Collected, Failure> {
     if let Some(denied) = failures.iter().find(|f| reports.is_empty() && is_denial(&f.error)) {
         return Err(failed(format!("access is denied: {}; check --user", denied.error)));
     }
-    let expiry = |(flag, path)| tls::file_expiry(flag, path);
-    collected.observation.certificates = connection.certificates().filter_map(expiry).collect();
+    collected.observation.certificates =
+        tls::file_expiries(&Vec::from_iter(connection.certificates()));
     collected.observation.now = now_ms() / 1000;
     collected.observation.failures.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
     Ok(collected)
@@ -245,10 +245,11 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
     }
 }
 
-fn is_denial(error: &str) -> bool {
+pub(crate) fn is_denial(error: &str) -> bool {
     let denials =
         ["permission denied", "authentication failed", "user name is empty", "user name not found"];
     denials.iter().any(|denial| error.contains(&format!("etcdserver: {denial}")))
+        || error.contains("auth: authentication failed")
 }
 
 /// Returns whether the server itself sent this status. Transport errors have a source.

@@ -18,3 +18,10 @@ ETCDCTL_ENDPOINTS+=,m1.invalid:2379
 found name-unresolved 'correct the DNS record'
 echo '127.0.0.1 m1.invalid' >>hosts
 resolved name-unresolved
+
+# All members move at once, and find each other through --members.
+for member in m1 m2 m3; do stop_member $member; done
+sed -i 's/:2380/:2480/g' m?.env
+found no-member 'Start the members'
+for member in m1 m2 m3; do start_member $member; done
+resolved no-member

@@ -29,6 +29,22 @@ found certificate-expired
 follow 1 DIR=certs
 resolved certificate-expired
 
+# A peer certificate that nobody trusts matters only for new connections.
+orrery certs --out other --host 127.0.0.1
+cp certs/peer.{crt,key} .
+cp other/peer.{crt,key} certs
+found reconnect-fails 'Undo or complete'
+(found no-backup 'Wait until all members could restart')
+cp peer.{crt,key} certs
+resolved reconnect-fails
+
+# An unused CA must not hide the expiry of the one in use.
+reissue peer-ca peer-ca '2 days'
+cat other/peer-ca.crt >>certs/peer-ca.crt
+found certificate-expiring replace-a-ca
+follow_page
+resolved certificate-expiring
+
 export ETCDCTL_CACERT=certs/peer-ca.crt
 found tls-failed 'the CAs'
 export ETCDCTL_CACERT=certs/ca.crt

@@ -17,6 +17,12 @@ resolved releases-differ
 
 restart_with '' m1
 fails orrery capacity set --quota 1GiB
+restart_with --quota-backend-bytes=8388608 m1
+until status_matches 'any(.findings[]; .code == "quota-nearly-full")'; do put_random "/scratch/$RANDOM" 700000; done
+found quota-nearly-full 'Restart the members'
+restart_with "$(quoted 1 BYTES=1000000000)" m1
+resolved quota-nearly-full
+
 restart_with '' m2 m3
 found master-key-weak
 follow_page

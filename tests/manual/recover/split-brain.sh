@@ -33,3 +33,8 @@ assert_one_cluster_with_all_writes() {
     jq -e 'map(.key | @base64d) == ["/former/key"]' only-other.json
     orrery snapshot status other.db
 }
+
+assert_former_write_saved() {
+    jq -e 'any(.kvs[]; .key | @base64d == "/former/key")' other.json
+    has_voters 3
+}

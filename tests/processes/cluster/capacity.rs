@@ -75,6 +75,10 @@ async fn retention_applies_without_a_restart_and_is_audited() {
         result.contains("has been compacted").then_some(()).ok_or(result)
     })
     .await;
+    listed.succeeds("capacity set --retention 1.5d").await;
+    shows(&listed, 1, "36h (cluster)").await;
+    listed.succeeds("capacity set --retention-revisions 500").await;
+    shows(&listed, 1, "500 revisions (cluster)").await;
     listed.succeeds("capacity reset --retention").await;
     shows(&listed, 1, "unlimited (flags)").await;
     shows(&listed, 1, "64.00 MiB (cluster)").await;

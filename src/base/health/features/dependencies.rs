@@ -28,7 +28,9 @@ fn fix(kind: Kind) -> Option<&'static str> {
         Kind::MasterKey => "Restore access to the master key before the member stops.",
         Kind::Dns => "Check the name servers of the member's host.",
         Kind::TraceCollector => "Check the collector, and --distributed-tracing-address.",
-        Kind::TlsFiles => "Check that volume. The member uses the files that it last loaded.",
+        Kind::TlsFiles | Kind::KeyFile => {
+            "Check that volume. The member uses the files that it last loaded."
+        }
         Kind::Unknown => "See the member's log.",
     })
 }

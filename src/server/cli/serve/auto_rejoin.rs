@@ -11,14 +11,13 @@ use tracing::warn;
 use super::{adopt, peer_dialer::PeerDialer, wal_dir::log_options};
 use crate::{
     backup::BackupStore,
-    config::Config,
-    key_store::describe_weak_file,
+    config::{AuthToken, Config},
     membership::ids,
-    node::admin::{self, JoinPolicy},
+    node::admin::{self, JoinPolicy, KeyFile},
     storage::{Format, Location, Storage},
 };
 use base::{
-    data_dir::{self, DataDir, Token},
+    data_dir::{self, DataDir, Removal, Token},
     encryption::Keyring,
     log::{self, Log},
     network::PeerUrl,
@@ -34,16 +33,7 @@ const TOKEN_BYTES_MIN: usize = 16;
 
 /// Builds the backup, join and source rebuild options from the flags and the files they name.
 pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
-    for warning in config.admin.backup.iter().flat_map(|store| store.warnings()) {
-        warn!("{warning}");
-    }
     let backup = config.admin.backup.as_ref().map(BackupStore::open).transpose()?;
-    // Not an error, because an existing backup needs this key.
-    if let Some(path) = config.admin.backup.as_ref().and_then(|store| store.key_file.as_ref())
-        && let Some(kind) = describe_weak_file(path)
-    {
-        warn!("--backup-key-file {} is {kind}, not a secret; rotate the key", path.display());
-    }
     let exposure = super::exposure::of(config);
     let by_certificate = !exposure.peers_without_tls && !exposure.peers_unverified;
     let join_policy = JoinPolicy { by_certificate, token: token(config)? };
@@ -53,13 +43,6 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         "{} needs --peer-trusted-ca-file, with https at all peer URLs, or --join-token-file",
         if config.admin.members.is_some() { "--members" } else { "--join" }
     );
-    if by_certificate && exposure.clients_may_join {
-        warn!(
-            "one CA is trusted for peers and clients, so a client's certificate can join the \
-             cluster as a voter; use a separate --peer-trusted-ca-file, or set \
-             --peer-cert-allowed-cn"
-        );
-    }
     if let Some(path) = &config.admin.rebuild_source_with {
         let context = || format!("--rebuild-source-with {}", path.display());
         access(path, AccessFlags::X_OK).map_err(io::Error::from).with_context(context)?;
@@ -76,10 +59,20 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         can_join,
         exposure,
         join_policy,
+        excluded_data: data_dir::excluded_data(&config.data_dir),
+        key_files: key_files(config),
         rebuild_source_with: config.admin.rebuild_source_with.clone(),
         flags: config.admin.set_flags.clone(),
         ..Default::default()
     })
+}
+
+fn key_files(config: &Config) -> Vec<KeyFile> {
+    let mut files = vec![("--join-token-file", &config.admin.join_token_file)];
+    if let AuthToken::Jwt { public_key, private_key, .. } = &config.auth.token {
+        files.extend([("--auth-token", public_key), ("--auth-token", private_key)]);
+    }
+    files.into_iter().filter_map(|(flag, path)| KeyFile::new(flag, path.as_ref()?)).collect()
 }
 
 fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {
@@ -125,8 +118,9 @@ pub(super) fn request(config: &Config, id: MemberId) -> anyhow::Result<JoinReque
 }
 
 /// Sets the data of a removed member aside, so that it joins as a new member.
-pub(super) fn set_aside_removed(config: &Config) -> anyhow::Result<()> {
-    let path = data_dir::set_aside_removed(&config.data_dir, adopt::wal_dir(config).as_deref())?;
+pub(super) fn set_aside_removed(config: &Config, removal: Removal) -> anyhow::Result<()> {
+    let path =
+        data_dir::set_aside_removed(&config.data_dir, adopt::wal_dir(config).as_deref(), removal)?;
     warn!(aside = %path.display(), "this member is wanted again; joining as a new member");
     Ok(())
 }

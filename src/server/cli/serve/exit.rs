@@ -6,7 +6,10 @@ use tracing::{error, warn};
 
 use super::member::Server;
 use crate::{config::Config, node::ExitReason};
-use base::{data_dir::DataDir, types::ClusterId};
+use base::{
+    data_dir::{DataDir, Removal},
+    types::ClusterId,
+};
 
 const REPLACE_MEMBER: &str = "remove the member and add it again with an empty data directory, or \
                               start it with --join";
@@ -18,7 +21,7 @@ pub(super) enum ExitAction {
     /// The member's data is no longer usable.
     Corrupt,
     /// The member was removed, and joins as a new member once it is wanted again.
-    Rejoin,
+    Rejoin(Removal),
 }
 
 /// Logs why the member stopped, persists anything that a restart needs, and returns the next
@@ -29,7 +32,8 @@ pub(super) fn handle_stop(cause: ExitReason, member: &Server, config: &Config) -
             if config.admin.members.is_some() && !config.settings.force_new_cluster =>
         {
             warn!("the member has been removed from the cluster; waiting until it is wanted again");
-            return ExitAction::Rejoin;
+            // The cluster says later whether that was by force.
+            return ExitAction::Rejoin(Removal::Agreed);
         }
         // Exit successfully, so that a supervisor does not restart the process.
         ExitReason::Removed => {

@@ -168,16 +168,17 @@ impl Server {
         self,
         config: &Config,
         members: &MembersConfig,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<data_dir::Removal> {
         let Server { member, mut data_dir, dialer, client_tls, listeners, shutdown } = self;
         // `close` may have timed out, and the ports are needed again.
         shutdown.cancel();
         member.stop().await;
+        let history = member.node.admin.history_id();
         drop(member);
         listeners.close();
         listeners.wait().await;
         let waiting = Waiting { config, members, dialer: &dialer, client_tls, backup: None };
-        waiting.until_wanted(&mut data_dir).await
+        waiting.until_wanted(&mut data_dir, history).await
     }
 
     /// Shuts down gracefully: transfers leadership, drains in-flight requests and closes the files.

@@ -7,7 +7,8 @@ use super::{adopt, auto_rejoin, credentials, unlock};
 use crate::{
     config::{Address, Config, MembersConfig},
     etcd_format,
-    node::auth::Options as Credentials,
+    key_store::describe_weak_file,
+    node::{admin, auth::Options as Credentials},
 };
 use base::{
     data_dir::DataDir,
@@ -46,10 +47,30 @@ pub(super) fn check(config: &Config) -> Result<Credentials> {
     }
     check_files(config)?;
     let credentials = credentials::load(config)?;
-    auto_rejoin::options(config)?;
+    log_warnings(config, &auto_rejoin::options(config)?);
     unlock::check_flags(config)?;
     check_ports(config)?;
     Ok(credentials)
+}
+
+/// Logs backup and join settings that are valid, but unsafe.
+fn log_warnings(config: &Config, options: &admin::Options) {
+    for warning in config.admin.backup.iter().flat_map(|store| store.warnings()) {
+        warn!("{warning}");
+    }
+    // Not an error, because an existing backup needs this key.
+    if let Some(path) = config.admin.backup.as_ref().and_then(|store| store.key_file.as_ref())
+        && let Some(kind) = describe_weak_file(path)
+    {
+        warn!("--backup-key-file {} is {kind}, not a secret; rotate the key", path.display());
+    }
+    if options.join_policy.by_certificate && options.exposure.clients_may_join {
+        warn!(
+            "one CA is trusted for peers and clients, so a client's certificate can join the \
+             cluster as a voter; use a separate --peer-trusted-ca-file, or set \
+             --peer-cert-allowed-cn"
+        );
+    }
 }
 
 /// Loads the TLS files before anything is written, so that a wrong path leaves no data directory

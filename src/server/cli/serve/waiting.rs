@@ -20,7 +20,13 @@ use crate::{
         DataSource, Host, MemberList, NewCluster, Outcome, WaitingMember,
     },
 };
-use base::{data_dir::DataDir, network::PeerUrl, sync::watch, tls::ServerTls, types::MemberId};
+use base::{
+    data_dir::{DataDir, Removal},
+    network::PeerUrl,
+    sync::watch,
+    tls::ServerTls,
+    types::MemberId,
+};
 
 /// The settings and connections that a waiting member uses.
 pub(super) struct Waiting<'a> {
@@ -62,10 +68,15 @@ impl Waiting<'_> {
         }
     }
 
-    /// Waits until the cluster wants a removed member again.
-    pub(super) async fn until_wanted(&self, data_dir: &mut DataDir) -> anyhow::Result<()> {
+    /// Waits until the cluster wants a removed member again. Its data belongs to `history`.
+    pub(super) async fn until_wanted(
+        &self,
+        data_dir: &mut DataDir,
+        history: u64,
+    ) -> anyhow::Result<Removal> {
         let identity = data_dir.identity().context("a removed member has no identity")?;
-        let member = self.member(identity.member).await?;
+        let mut member = self.member(identity.member).await?;
+        member.request.history = history;
         let mut host = ProcessHost::new(self, data_dir);
         serve_probes(
             self.config,

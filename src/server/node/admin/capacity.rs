@@ -1,6 +1,9 @@
 //! Checks and changes the cluster's space quota and compaction retention.
 
+use std::time::Duration;
+
 use indicatif::HumanBytes;
+use tokio::time::sleep;
 use tracing::info;
 
 use super::Admin;
@@ -11,7 +14,6 @@ use crate::{
 use base::{
     proto::{
         capacity::{Capacity, MemberCapacity, SetCapacityRequest, SetCapacityResponse},
-        care::MemberCare,
         command::command::Operation,
     },
     types::Format,
@@ -22,6 +24,8 @@ const QUOTA_BYTES_MIN: i64 = 1 << 20;
 
 /// A shorter period would have the leader compact continuously.
 const PERIOD_MS_MIN: u64 = 1000;
+
+const ACTIVATION_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Admin {
     /// Applies a change, unless it is a dry run or the members' space speaks against it.
@@ -42,9 +46,15 @@ impl Admin {
         if settings == members.capacity {
             return Ok(resp);
         }
-        let statuses = self.ctx.status().await;
-        check_format(&members, &statuses)?;
+        if let Some(id) = self.ctx.members_without(&members, Format::CAPACITY).await.first() {
+            return Err(Error::Refused(format!(
+                "{} is unreachable or runs an earlier release, and every member must confirm the \
+                 first change of capacity; start, upgrade or remove it",
+                members.name(*id)
+            )));
+        }
         if settings.quota_bytes != members.capacity.quota_bytes {
+            let statuses = self.ctx.status().await;
             for id in members.ids().filter(|id| members.role(*id) != Role::Witness) {
                 let space = statuses.iter().find(|s| s.id == id.0).and_then(|s| s.capacity);
                 resp.objections.extend(objection(&members.name(id), space, settings));
@@ -57,6 +67,22 @@ impl Admin {
             info!(%change, "changed the cluster's capacity settings");
         }
         Ok(resp)
+    }
+
+    /// Activates the format of settings that came from a backup. Until then, an earlier release
+    /// would ignore them, and changing them would need all members.
+    pub(super) async fn activate_restored_capacity(&self) {
+        let mut members = self.ctx.members.clone();
+        let is_due = |m: &Members| m.capacity != Capacity::default() && m.format < Format::CAPACITY;
+        while members.wait_for(|members| is_due(members)).await.is_ok()
+            && !self.ctx.raft.is_stopped()
+        {
+            if self.ctx.raft.is_leader() {
+                // Fails until all members have started.
+                let _ = self.ctx.format_upgrader.require(Format::CAPACITY).await;
+            }
+            sleep(ACTIVATION_INTERVAL).await;
+        }
     }
 
     /// Returns this member's space and settings, or `None` at a witness.
@@ -81,27 +107,13 @@ fn validate(values: Capacity) -> Result<(), &'static str> {
     }
 }
 
-/// Names a member that would prevent the activation of the format.
-fn check_format(members: &Members, statuses: &[MemberCare]) -> Result<(), Error> {
-    let supports =
-        |id| statuses.iter().any(|s| s.id == id && Format::from_wire(s.format) >= Format::CAPACITY);
-    match members.ids().find(|id| members.format < Format::CAPACITY && !supports(id.0)) {
-        None => Ok(()),
-        Some(id) => Err(Error::Refused(format!(
-            "{} is unreachable or runs an earlier release, and every member must confirm the first \
-             change of capacity; start, upgrade or remove it",
-            members.name(id)
-        ))),
-    }
-}
-
 /// Returns why `settings` are not known to be safe for the member with this `space`.
 fn objection(name: &str, space: Option<MemberCapacity>, settings: Capacity) -> Option<String> {
     let Some(space) = space else {
         return Some(format!("{name} does not respond, so its disk was not checked"));
     };
     let quota = MemberCapacity { cluster: Some(settings), ..space }.quota()?;
-    let is_raised = space.quota().is_some_and(|current| quota > current);
+    let is_raised = space.quota().is_none_or(|current| quota > current);
     let (size, new) = (HumanBytes(space.db_size), HumanBytes(quota));
     match space.room() {
         _ if space.db_size >= quota => {

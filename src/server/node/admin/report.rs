@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::Admin;
+use super::{Admin, KeyFile};
 use crate::{
     alarm::Kind,
     node::{Freshness, admin_rpc::AdminRpcError},
 };
 use base::{
+    dependency::{self, Dependency, single_flight::SingleFlight},
     proto::{
         care::{ClockRequest, ReportRequest, admin_peer_request::Query},
         diagnosis::{Exposure, ListedMember, MemberReport, PeerLink},
@@ -53,9 +54,11 @@ impl Admin {
             member: Some(row.member.clone()),
             labels: Some(members.labels(MemberId(row.member.id)).clone()),
         });
-        let certificates = self.certificates().await;
+        let key_files = join_all(ctx.options.key_files.iter().map(KeyFile::difference));
+        let (certificates, key_files, excluded_data) =
+            futures::join!(self.certificates(), key_files, self.excluded_data());
         let (quota_forecast, disk_forecast) = self.activity.forecasts();
-        let retention = members.capacity.retention.unwrap_or(ctx.options.retention);
+        let retention = members.capacity.effective_retention(ctx.options.retention);
         let (care, (changes, leader_age)) = (self.local_status(), self.activity.leader_changes());
         let (disk_free, disk_reserve) = self.quota.fullest_disk().unwrap_or_default();
         MemberReport {
@@ -80,7 +83,9 @@ impl Admin {
             certificates: certificates.in_use,
             certificate_files: certificates.in_files,
             tls_errors: certificates.errors,
+            changed_key_files: key_files.into_iter().flatten().collect(),
             former_cluster_ids: members.former_ids.iter().map(|id| id.0).collect(),
+            excluded_data,
             quota_forecast,
             disk_forecast,
             links: Vec::new(),
@@ -110,12 +115,30 @@ impl Admin {
         [own].into_iter().chain(others.into_iter().flatten()).collect()
     }
 
+    /// Returns the directories with excluded data, unless they are known to have been moved.
+    async fn excluded_data(&self) -> Vec<String> {
+        static CHECKS: SingleFlight<bool> = SingleFlight::new("excluded-data");
+        let checks = self.ctx.options.excluded_data.iter().cloned().map(|dir| async move {
+            let name = dir.display().to_string();
+            let disk = Dependency::new(dependency::Kind::Unknown, &*name);
+            let exists = timeout(PROBE_TIME, CHECKS.run(disk, move || dir.exists())).await;
+            (!matches!(exists, Ok(Ok(false)))).then_some(name)
+        });
+        join_all(checks).await.into_iter().flatten().collect()
+    }
+
     fn peers(&self) -> impl Iterator<Item = MemberId> {
         let ids: Vec<MemberId> = self.ctx.members().ids().collect();
         ids.into_iter().filter(|id| *id != self.ctx.identity.member)
     }
 
     async fn probe(&self, id: MemberId) -> PeerLink {
+        let dial = timeout(PROBE_TIME, Box::pin(self.ctx.raft.reconnect_error(id)));
+        let (link, dial_error) = futures::join!(self.probe_connection(id), dial);
+        PeerLink { dial_error: dial_error.ok().flatten().unwrap_or_default(), ..link }
+    }
+
+    async fn probe_connection(&self, id: MemberId) -> PeerLink {
         let (raft, deadline) = (&self.ctx.raft, Instant::now() + PROBE_TIME);
         let usual = raft.peers().lowest_round_trip(id).unwrap_or_default().as_micros() as u64;
         let mut best: Option<(Duration, i64)> = None;
@@ -142,6 +165,13 @@ impl Admin {
             None => raft.dial_error(id).unwrap_or_else(|| AdminRpcError::NoResponse.to_string()),
         };
         let round_trip_us = rtt.as_micros() as u64;
-        PeerLink { member: id.0, error, round_trip_us, usual_round_trip_us: usual, clock_offset_ms }
+        PeerLink {
+            member: id.0,
+            error,
+            round_trip_us,
+            usual_round_trip_us: usual,
+            clock_offset_ms,
+            dial_error: String::new(),
+        }
     }
 }

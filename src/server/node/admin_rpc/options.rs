@@ -5,6 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
+use super::KeyFile;
 use crate::{audit::chain::Destination, backup::BackupStore, key_store::KeyStore};
 use base::{
     proto::{capacity::CompactionRetention, diagnosis::Exposure},
@@ -27,6 +28,10 @@ pub struct Options {
     pub retention: CompactionRetention,
     /// The TLS settings of the client and peer listeners.
     pub tls: Vec<ServerTls>,
+    /// The join token and the JWT keys.
+    pub key_files: Vec<KeyFile>,
+    /// Directories with this member's data from before forced recoveries that excluded it.
+    pub excluded_data: Vec<PathBuf>,
     /// What the flags leave open.
     pub exposure: Exposure,
     /// Names of the explicitly set flags.

@@ -37,6 +37,7 @@ use super::join::{NOT_WANTED, send_join};
 pub use crate::raft::transport::DataSource;
 use crate::raft::transport::{Offer, PeerState, fetch_state, serve_state};
 use base::{
+    data_dir::Removal,
     network::{Listener, Network, PeerUrl, Tls},
     proto::{care::JoinRequest, etcdserverpb::Member},
     sync::watch,
@@ -116,19 +117,19 @@ impl WaitingMember<'_> {
     }
 
     /// Waits until the cluster that removed this member wants its name again.
-    pub async fn wait_until_wanted(mut self, host: &mut dyn Host) {
+    pub async fn wait_until_wanted(mut self, host: &mut dyn Host) -> Removal {
         let listeners = std::mem::take(&mut self.listeners);
         let peers = self.peers();
         let asking = async {
             loop {
                 match peers.ask_if_wanted(host.members()).await {
-                    Ok(()) => return,
+                    Ok(removal) => return removal,
                     Err(reason) => host.report(format!("removed from the cluster: {reason}")),
                 }
                 sleep(BLOCKED_INTERVAL / 2).await;
             }
         };
-        serve_during(listeners, self.tls, &|| PeerState::Removed, asking).await;
+        serve_during(listeners, self.tls, &|| PeerState::Removed, asking).await
     }
 
     fn peers(&self) -> PeerClient<'_> {
@@ -155,6 +156,9 @@ async fn serve_during<T>(
     }
 }
 
+const EXCLUDED: &str = "A forced recovery has excluded it, so it may have the only copy of some \
+                        writes: docs/recover/split-brain.md#if-the-sides-have-met";
+
 /// Sends this member's requests to the listed members.
 struct PeerClient<'a> {
     network: &'a dyn Network,
@@ -176,7 +180,7 @@ impl PeerClient<'_> {
     }
 
     /// Returns the reason if the cluster does not want this removed member, or cannot be asked.
-    async fn ask_if_wanted(&self, list: Result<MemberList, String>) -> Result<(), String> {
+    async fn ask_if_wanted(&self, list: Result<MemberList, String>) -> Result<Removal, String> {
         let others = list?.into_iter().filter(|(name, _)| *name != self.request.name);
         let urls: Vec<PeerUrl> = others.flat_map(|(_, urls)| urls).collect();
         let states =
@@ -186,7 +190,11 @@ impl PeerClient<'_> {
         for (url, state) in urls.iter().zip(states) {
             let Ok(PeerState::Running { cluster: 1.., .. }) = state else { continue };
             match send_join(self.network, self.tls, url, &request).await {
-                Ok(reply) if reply.is_wanted => return Ok(()),
+                Ok(reply) if reply.is_wanted && reply.is_excluded => return Ok(Removal::Forced),
+                Ok(reply) if reply.is_wanted => return Ok(Removal::Agreed),
+                Ok(reply) if reply.is_removed && reply.is_excluded => {
+                    return Err(format!("{NOT_WANTED}. {EXCLUDED}"));
+                }
                 Ok(reply) if reply.is_removed => return Err(NOT_WANTED.to_owned()),
                 Ok(reply) => reason = reply.waiting,
                 Err(error) => reason = format!("{url}: {error}"),

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 pub(super) use self::rules::NOT_WANTED;
 use self::rules::{ClusterHealth, Step};
 use crate::{
-    membership::{Members, Role},
+    membership::{Members, Role, history},
     node::{
         Error, Freshness,
         admin_rpc::{AdminContext, RPC_TIMEOUT},
@@ -26,7 +26,9 @@ use crate::{
 use base::{
     network::{Network, PeerUrl, Tls},
     proto::{
-        care::{JoinReply, JoinRequest, MemberCare, admin_peer_request::Query},
+        care::{
+            JoinReply, JoinRequest, MemberCare, admin_peer_request::Query, history_identity::Origin,
+        },
         command::{MemberAdd, command::Operation},
         etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest},
     },
@@ -198,7 +200,12 @@ impl JoinCoordinator {
         let is_removed = members.is_removed(id) && !health.is_changing;
         let is_wanted = is_removed && members.wanted.contains(name);
         let cluster_id = if is_listed { ctx.identity.cluster.0 } else { 0 };
-        Ok(JoinReply { cluster_id, waiting, is_removed, is_wanted })
+        let own = history::owner(&ctx.storage.snapshot())?.history.unwrap_or_default();
+        let is_excluded = own.origin() == Origin::ForcedRecovery
+            && req.is_query
+            && req.history != own.id
+            && req.role() != Role::Witness;
+        Ok(JoinReply { cluster_id, waiting, is_removed, is_wanted, is_excluded })
     }
 
     /// Decides on the leader whether a corrupt member may discard its data. If approved, the member

@@ -97,7 +97,7 @@ impl PeerAddressResolver {
         let Some(current) = &self.raft.discovered_url(member) else { return Vec::new() };
         let probes = urls.iter().map(|url| async move {
             let probe = timeout(PROBE_TIMEOUT, self.raft.peers().probe(member, url));
-            (url == current || probe.await == Ok(true)).then(|| url.to_string())
+            (url == current || matches!(probe.await, Ok(Ok(())))).then(|| url.to_string())
         });
         join_all(probes).await.into_iter().flatten().collect()
     }

@@ -71,12 +71,15 @@ impl Dialer {
         }
     }
 
-    /// Returns whether the peer is listening at `url`. Provokes a rejection, because an accepted
+    /// Checks that the peer is listening at `url`. Provokes a rejection, because an accepted
     /// connection would replace an existing one.
-    pub(super) async fn probe(mut self, url: &PeerUrl) -> bool {
+    pub(super) async fn probe(mut self, url: &PeerUrl) -> Result<(), PeerError> {
         self.config.group = PROBE_GROUP;
-        let reply = self.dial_at(url).await;
-        matches!(reply, Err(PeerError::Refused(error)) if error.refusal == Refusal::WrongGroup)
+        match self.dial_at(url).await {
+            Err(PeerError::Refused(error)) if error.refusal == Refusal::WrongGroup => Ok(()),
+            Err(error) => Err(error),
+            Ok(_) => Err(PeerError::unreachable(io::ErrorKind::InvalidData, "unexpected reply")),
+        }
     }
 
     /// Tries `urls` in order until one succeeds.

@@ -220,7 +220,7 @@ fn migration_deps(
 ) -> migration::MigrationDeps {
     migration::MigrationDeps {
         rebuild: migration::RebuildConfig::new(&options.admin, options.identity.member),
-        auto_compacts: options.admin.retention.compacts(),
+        retention: options.admin.retention,
         exporter: node.exporter.clone(),
         identity: options.identity,
         run_id: options.epoch,

@@ -3,8 +3,6 @@
 
 mod rules;
 
-use std::collections::BTreeSet;
-
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -16,10 +14,7 @@ use crate::{
 };
 use base::{
     proto::{
-        care::{
-            SetMembersRequest, SetMembersResponse, admin_peer_request::Query,
-            history_identity::Origin,
-        },
+        care::{SetMembersRequest, SetMembersResponse, admin_peer_request::Query},
         command::{WantedSet, command::Operation},
         etcdserverpb::MemberRemoveRequest,
     },
@@ -51,11 +46,9 @@ impl JoinCoordinator {
         let health = self.health(&current, &state);
         let members = Members { wanted: req.names.iter().cloned().collect(), ..current.clone() };
         let mut resp = rules::progress(&members, &health);
-        // A restore forgets the removed members, whose volumes may still exist.
         let history = history::owner(&self.ctx.storage.snapshot())?.history.unwrap_or_default();
-        let may_readmit = history.origin() == Origin::Restore && !resp.missing.is_empty();
         if members.wanted == current.wanted
-            || req.if_needed && !may_readmit && !rules::is_needed(&current, &members)
+            || req.if_needed && !rules::is_needed(&current, &members, history.origin())
         {
             return Ok(resp);
         }
@@ -87,14 +80,9 @@ impl JoinCoordinator {
 
     /// Checks that the format for the list is active, or that nothing would prevent its activation.
     async fn check_format(&self, members: &Members) -> Result<(), String> {
-        if members.format >= Format::WANTED_MEMBERS {
-            return Ok(());
-        }
-        let statuses = self.ctx.status().await.into_iter();
-        let supporting = statuses.filter(|s| Format::from_wire(s.format) >= Format::WANTED_MEMBERS);
-        let supporting: BTreeSet<MemberId> = supporting.map(|status| MemberId(status.id)).collect();
+        let lacking = self.ctx.members_without(members, Format::WANTED_MEMBERS).await;
         let is_gone = |id| !self.ctx.is_connected(id) && rules::unwanted(members).any(|u| u == id);
-        match members.ids().find(|id| !supporting.contains(id) && !is_gone(*id)) {
+        match lacking.into_iter().find(|id| !is_gone(*id)) {
             None => Ok(()),
             Some(id) => Err(format!(
                 "{} is unreachable or runs an earlier release; the first list of wanted members \

@@ -55,9 +55,9 @@ impl SyncTask {
             .compact_rev()
             .is_some_and(|rev| rev.get() > 0 && (follows || rev.get() <= standby.moved_at));
         let has_api_server = keys.prev_kv(COMPACTION_KEY, keys.revision().next())?.is_some();
-        let retention = self.deps.members.borrow().capacity.retention;
-        let compacts = retention.map_or(self.deps.auto_compacts, |retention| retention.compacts());
-        if source_compacts && !has_api_server && !compacts && !self.has_prefix() {
+        let retention =
+            self.deps.members.borrow().capacity.effective_retention(self.deps.retention);
+        if source_compacts && !has_api_server && !retention.compacts() && !self.has_prefix() {
             report.warnings.push(format!(
                 "{name} has been compacted; unless a client does that, this cluster needs \
                  --auto-compaction-retention, or keeps all history after the cutover"

@@ -1,7 +1,10 @@
 //! Rules for accepting a list of wanted members, and for the order of the removals.
 
 use crate::{membership::Members, node::membership::join::rules::ClusterHealth};
-use base::{proto::care::SetMembersResponse, types::MemberId};
+use base::{
+    proto::care::{SetMembersResponse, history_identity::Origin},
+    types::MemberId,
+};
 
 /// Limits on the list, which every member holds in memory.
 const NAMES_MAX: usize = 1000;
@@ -37,9 +40,11 @@ pub(super) fn progress(members: &Members, health: &ClusterHealth) -> SetMembersR
 }
 
 /// Returns whether the list in `new` must be stored to take effect. Without any list, all members
-/// may join, except those that were removed.
-pub(super) fn is_needed(current: &Members, new: &Members) -> bool {
-    let was_removed = |name: &String| new.removed.iter().any(|row| row.member.name == *name);
+/// may join, except those that were removed. A restore forgets which these are.
+pub(super) fn is_needed(current: &Members, new: &Members, origin: Origin) -> bool {
+    let was_removed = |name: &String| {
+        origin == Origin::Restore || new.removed.iter().any(|row| row.member.name == *name)
+    };
     !current.wanted.is_empty() || unwanted(new).next().is_some() || missing(new).any(was_removed)
 }
 
@@ -172,6 +177,7 @@ mod tests {
             is_needed(
                 current,
                 &Members { wanted: wanting("1aa", wanted).0.wanted, ..current.clone() },
+                Origin::Bootstrap,
             )
         };
         let results = ["ab", "abx", "a", "abc"].map(|wanted| needs(&current, wanted));
