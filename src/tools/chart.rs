@@ -4,6 +4,7 @@ mod api;
 mod auth;
 mod certificates;
 mod check;
+mod installed;
 mod plan;
 mod settings;
 mod setup;

@@ -4,20 +4,10 @@ import (
 	"crypto/rand"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 )
-
-// installCRDs adds the resource types of Argo CD, cert-manager and the Prometheus Operator.
-func installCRDs(t *testing.T) {
-	run(t, "", "kubectl", "apply", "--server-side", "--filename", os.Getenv("GITOPS")+"/crds")
-	eventually(t, func() error {
-		_, err := try("", "kubectl", "wait", "--for=condition=Established", "crds", "--all")
-		return err
-	})
-}
 
 // startArgoCD runs its controllers until the test ends. It returns a Git repository with the charts `current` and `released`.
 func startArgoCD(t *testing.T) string {
@@ -42,18 +32,9 @@ func startArgoCD(t *testing.T) string {
 		"application-controller": "argocd --redis=127.0.0.1:6379 --repo-server=127.0.0.1:8081 --namespace=argocd",
 	} {
 		words := strings.Fields(command)
-		process := exec.CommandContext(t.Context(), filepath.Join(bin, words[0]), words[1:]...)
-		process.Env = append(os.Environ(), "ARGOCD_BINARY_NAME=argocd-"+component, "ARGOCD_FAKE_IN_CLUSTER=true",
+		words[0] = filepath.Join(bin, words[0])
+		startController(t, "argocd-"+component, words, "ARGOCD_BINARY_NAME=argocd-"+component, "ARGOCD_FAKE_IN_CLUSTER=true",
 			"ARGOCD_GPG_ENABLED=false", "ARGOCD_PLUGINSOCKFILEPATH="+scratch, "TMPDIR="+scratch, "PATH="+bin+":"+os.Getenv("PATH"))
-		log, err := os.Create(filepath.Join(os.Getenv("WORK"), "logs", "argocd-"+component+".log"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		process.Stdout, process.Stderr = log, log
-		if err := process.Start(); err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _, _ = process.Wait(), log.Close() })
 	}
 	return repository
 }

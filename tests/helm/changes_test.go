@@ -19,11 +19,8 @@ func TestRollbackAndFailedShrink(t *testing.T) {
 	r.scale(0)
 	r.awaitNoPods()
 	// One of three voters has no quorum, so it could never remove the others.
-	_, err := try("", "helm", "upgrade", name, os.Getenv("CHART"), "--namespace", r.namespace, "--set=replicas=1")
-	if pods := r.pods("metadata.name"); err == nil || len(pods) > 0 {
-		t.Fatalf("a stopped cluster was shrunk: error %v, pods %v", err, pods)
-	}
-	t.Log(r.kubectl("logs", "--selector=orrery/job=shrink"))
+	r.expectRejection("start it with replicas=3 first", "upgrade", os.Getenv("CHART"), "--set=replicas=1")
+	r.expectRejection("-shrink-", "upgrade", os.Getenv("CHART"), "--set=replicas=1,setup.enabled=false")
 	w.step("start again", 3, func() { r.scale(3) })
 }
 

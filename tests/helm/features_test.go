@@ -19,6 +19,9 @@ func TestAuthenticationAuditAndZones(t *testing.T) {
 					"--set=auth.enabled=true,audit.enabled=true,audit.stdout=true,audit.reads={/secret},zones.region=north")
 			}
 			r.helm("test")
+			r.apply(`{apiVersion: v1, kind: Secret, metadata: {name: wrong}, stringData: {password: wrong}}`)
+			change := map[string]string{"false": "auth.enabled=false", "true": "auth.rootPasswordSecret=wrong"}[tls]
+			r.expectRejection("reject the credentials", "upgrade", os.Getenv("CHART"), "--reuse-values", "--set="+change)
 			for command, expected := range map[string]string{"etcdctl auth status": "Status: true", "orrery region list -w json": "north-1"} {
 				if output := r.exec(strings.Fields(command)...); !strings.Contains(output, expected) {
 					t.Errorf("%s does not print %q:\n%s", command, expected, output)

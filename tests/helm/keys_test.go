@@ -44,6 +44,9 @@ func TestReleasedChartIsUpgradedAndRollbackKeepsARotatedKey(t *testing.T) {
 	if !slices.Equal(pods, r.pods("metadata.uid")) {
 		t.Fatal("the new chart restarted the pods")
 	}
+	before := r.secrets()
+	w.step("roll back to the released chart", 3, func() { r.helm("rollback", "1", "--wait") })
+	r.expectSecrets(before)
 	w.keepsKeys("upgrade the image", func() { r.deploy("--wait", "--set="+production) })
 
 	// The CA of the released chart has an RSA key.
@@ -94,4 +97,20 @@ func TestChangesThatLockMembersOutAreRejected(t *testing.T) {
 	r.expectRejection("not all members confirm", "upgrade", chart, values, "--set=encryption.enabled=false")
 	w.step("decrypt", 1, func() { r.deploy("--wait", values, "--set=encryption.with=none") })
 	w.step("remove the key", 1, func() { r.deploy("--wait", values, "--set=encryption.enabled=false") })
+}
+
+func TestHelm3ReturnsToTheReleasedChart(t *testing.T) {
+	const values = "--set=replicas=1," + production
+	t.Setenv("PATH", os.Getenv("GITOPS")+"/bin:"+os.Getenv("PATH"))
+	r := newProduction(t, "helm3")
+	r.helm("install", os.Getenv("RELEASED_CHART"), "--wait", values)
+	before := r.secrets()
+	r.expectRejection("would start empty", "upgrade", os.Getenv("CHART"), values, "--set=fullnameOverride=other")
+	r.expectRejection("persistence cannot change", "upgrade", os.Getenv("CHART"), values, "--set=persistence.size=16Gi")
+	const key = name + "-encryption-key"
+	version := r.kubectl("get", "secret", key, "--output=jsonpath={.metadata.resourceVersion}")
+	r.expectSecrets(secrets{key + "-copy-" + version: before[key]})
+	r.deploy("--wait", values, "--set=setup.podLabels.team=storage,setup.podAnnotations.inject=disabled")
+	r.helm("upgrade", os.Getenv("RELEASED_CHART"), "--wait", values)
+	r.expectSecrets(before)
 }

@@ -18,7 +18,7 @@ func (r *release) applyRendered(chart, values string, flags ...string) {
 func (r *release) applyInOrder(values string) {
 	r.t.Helper()
 	const hooks = "--selector=orrery/hook=" + name
-	r.kubectl("delete", "jobs", hooks)
+	r.kubectl("delete", "jobs", "--selector=app.kubernetes.io/name=orrery,app.kubernetes.io/instance="+name)
 	r.applyRendered(os.Getenv("CHART"), values, hooks)
 	r.kubectl("wait", "jobs", hooks, "--for=condition=Complete", "--timeout=3m")
 	r.applyRendered(os.Getenv("CHART"), values, "--prune", "--selector=app.kubernetes.io/instance="+name)
@@ -61,6 +61,7 @@ func TestSecondSubchartIsAddedToTheReleasedChart(t *testing.T) {
 	r.helm("install", parentOf(t, os.Getenv("RELEASED_CHART"), "0.2.0", "main"), "--wait")
 	w := r.startWriter(r.credentials("client"))
 	w.awaitWrite()
+	r.expectRejection("kubectl label pod", "upgrade", parentOf(t, os.Getenv("CHART"), version, "main"), "--set=main.setup.enabled=false")
 	// The rolling update would stall if the headless Service dropped the old pods.
 	r.helm("upgrade", parentOf(t, os.Getenv("CHART"), version, "main", "events"), "--wait", "--wait-for-jobs",
 		"--set=events.fullnameOverride=events,events.replicas=1")

@@ -22,7 +22,8 @@ previous=${PREVIOUS_BIN:-$(tests/helm/previous.sh 6b24d98)}
 released_commit=fcf7ea10
 released=${RELEASED_BIN:-$(tests/helm/previous.sh $released_commit)}
 GITOPS=$(tests/helm/gitops-tools.sh)
-export GITOPS
+FLUX=$(tests/helm/flux-tools.sh)
+export GITOPS FLUX
 
 work=$(mktemp -d -t orrery-helm-XXXXXX)
 chmod 755 "$work"
@@ -44,7 +45,7 @@ oci_image "$work/pause.tar" '{"Cmd": ["/busybox", "sleep", "inf"]}' localhost/pa
 go test -C tests -c -o "$work/test" ./helm
 
 CHART=$PWD/deploy/helm/orrery unshare --net --mount --pid --uts --ipc --fork --kill-child --mount-proc \
-    tests/helm/node.sh "$work" "$tools" "$work/test" -test.v -test.timeout 60m "${@:2}"
+    tests/helm/node.sh "$work" "$tools" "$work/test" -test.v -test.timeout 90m "${@:2}"
 if [ -z "${KEEP:-}" ]; then
     trap - EXIT
     rm -rf "$work"

@@ -8,7 +8,8 @@ const FOREIGN_FLAGS: &str = "\
     --datastore-keyfile --detach --discovery --etcd-image --etcd-servers --etcd-servers-overrides \
     --flag --git --install --interactive --kubeconfig --learner --locked --no-block --no-password \
     --now --peer-urls --physical --profile --raw --set --tag --wait --wait-for-jobs --cascade \
-    --filename --patch --prune --reuse-values --selector --skip-tests --slurpfile --values";
+    --filename --patch --prune --reuse-values --selector --skip-tests --slurpfile --values \
+    --atomic --rollback-on-failure";
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
 
 /// File contents by path. Binary files are empty.

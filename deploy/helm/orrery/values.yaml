@@ -164,6 +164,9 @@ setup:
   imageTag: ""
   # The code that the job printed for a rejected change, to apply that change anyway.
   accept: ""
+  # For the pods of all jobs, for example to keep a service mesh from adding a sidecar that never exits.
+  podLabels: {}
+  podAnnotations: {}
 
 # Jobs that run `orrery members set` when `replicas` changes. Without them, run it before shrinking.
 membershipJobs:

@@ -79,9 +79,9 @@ impl Api {
         self.send(Method::GET, path, None).await
     }
 
-    /// Creates an object, and fails if it exists.
-    pub(super) async fn create(&self, path: &str, object: &Value) -> Result<()> {
-        self.send(Method::POST, path, Some(object)).await.map(drop)
+    /// Creates an object, and returns `false` if it exists already.
+    pub(super) async fn create(&self, path: &str, object: &Value) -> Result<bool> {
+        Ok(self.send(Method::POST, path, Some(object)).await?.is_some())
     }
 
     /// Applies a JSON merge patch, and returns whether the object exists.
@@ -107,7 +107,9 @@ impl Api {
         let status = response.status();
         let object: Value = serde_json::from_slice(&response.bytes().await?)
             .with_context(|| format!("{method} {path}: {status}"))?;
-        if status == StatusCode::NOT_FOUND && method != Method::POST {
+        let no_effect =
+            if method == Method::POST { StatusCode::CONFLICT } else { StatusCode::NOT_FOUND };
+        if status == no_effect {
             return Ok(None);
         }
         ensure!(status.is_success(), "{method} {path}: {}", text(&object["message"]));

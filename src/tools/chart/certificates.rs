@@ -58,7 +58,10 @@ pub(super) fn issue(ca: &Ca, days: u32, secrets: &Secrets) -> Result<Vec<(String
     for leaf in needed {
         let pair = authority.issue(dir, &leaf.common_name, &leaf.hosts, Usage::Both)?;
         let (cert, key) = (fs::read(pair.cert)?, fs::read(pair.key)?);
-        let trusted = secrets.get(&leaf.secret).map_or_else(|| pem.to_owned(), bundle);
+        let trusted = secrets
+            .get(&leaf.secret)
+            .or(issued.first().copied())
+            .map_or_else(|| pem.to_owned(), bundle);
         let secret =
             Secret::new(&[("tls.crt", &cert), ("tls.key", &key), ("ca.crt", trusted.as_bytes())]);
         writes.push((leaf.secret.clone(), secret));

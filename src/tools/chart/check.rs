@@ -9,6 +9,8 @@ use super::{
 };
 use base::text_encoding::trim_secret;
 
+const KEY_VOLUMES: [&str; 2] = ["encryption-key", "backup-key"];
+
 /// A change to a release whose volumes exist.
 pub(super) struct Change<'a> {
     pub(super) old: &'a Settings,
@@ -32,7 +34,17 @@ impl Change<'_> {
             format!("the Secret {name} is in use but missing; create it again from your copy")
         });
         let changed = [self.certificates(), self.master_key(), self.backup_key()];
-        lost.chain(changed.into_iter().flatten()).collect()
+        lost.chain(self.unknown_secrets(plan)).chain(changed.into_iter().flatten()).collect()
+    }
+
+    /// Objects to newly named Secrets that do not exist. Once recorded, they would count as in use.
+    fn unknown_secrets(&self, plan: &Plan) -> impl Iterator<Item = String> {
+        let supplied =
+            ["server", "peer", "client"].into_iter().filter(|_| self.new.issuer == "existing");
+        let named = supplied.chain(KEY_VOLUMES).flat_map(|volume| self.new.secrets(volume));
+        let added = named.filter(|name| !self.old.uses(name) && !plan.keys.contains_key(*name));
+        let unknown = added.filter(|name| !self.secrets.contains_key(*name));
+        unknown.map(|name| format!("the Secret {name} does not exist; create it first"))
     }
 
     /// Returns whether a source of master keys is removed, which the members have to confirm.
@@ -43,10 +55,7 @@ impl Change<'_> {
     fn addresses(&self) -> Option<String> {
         let Change { old, new, .. } = self;
         if old.name != new.name {
-            return Some(format!(
-                "fullnameOverride cannot change: the data is in the volumes of {}, and {} would start empty",
-                old.name, new.name
-            ));
+            return Some(renamed(&old.name, &new.name));
         }
         let value = if old.has_tls() == new.has_tls() { "clusterDomain" } else { "tls.enabled" };
         (old.peer_url != new.peer_url)
@@ -132,6 +141,25 @@ impl Change<'_> {
             |new| new == old || read(old).zip(read(new)).is_some_and(|(a, b)| covers(&a, &b));
         (!self.new.secrets(volume).iter().any(keeps)).then_some(old)
     }
+}
+
+/// Objects to a StatefulSet with another name.
+pub(super) fn renamed(old: &str, new: &str) -> String {
+    format!(
+        "fullnameOverride cannot change: the data is in the volumes of {old}, and {new} would start empty"
+    )
+}
+
+/// Objects to generating keys for volumes of unknown settings, which may need earlier ones.
+pub(super) fn generated_keys(plan: &Plan, new: &Settings, secrets: &Secrets) -> Vec<String> {
+    let named = KEY_VOLUMES.into_iter().flat_map(|volume| new.secrets(volume));
+    let missing =
+        named.filter(|name| plan.keys.contains_key(*name) && !secrets.contains_key(*name));
+    missing
+        .map(|name| {
+            format!("the kept volumes may need the Secret {name}; create it again from your copy")
+        })
+        .collect()
 }
 
 /// Checks an installation on volumes of unknown settings against the Secrets that were kept.

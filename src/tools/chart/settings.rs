@@ -14,6 +14,8 @@ pub(super) struct Settings {
     pub(super) name: String,
     /// See [`super::plan::Plan::issuer`].
     pub(super) issuer: String,
+    /// The record of a stopped cluster keeps the number that it had before.
+    pub(super) replicas: u64,
     pub(super) peer_url: String,
     /// The common names that peers accept.
     pub(super) peer_names: Vec<String>,
@@ -23,7 +25,7 @@ pub(super) struct Settings {
     pub(super) encrypt_with: String,
     pub(super) backup_url: String,
     /// The names of the Secrets that variables refer to.
-    variables: Vec<String>,
+    pub(super) variables: Vec<String>,
     /// The names of the Secrets of each volume.
     pub(super) volumes: BTreeMap<String, Vec<String>>,
 }
@@ -45,6 +47,7 @@ impl Settings {
         Settings {
             name: text(&stateful_set["metadata"]["name"]).to_owned(),
             issuer: issuer.to_owned(),
+            replicas: stateful_set["spec"]["replicas"].as_u64().unwrap_or(0),
             peer_url: flag("initial-advertise-peer-urls"),
             peer_names: list("peer-cert-allowed-cn"),
             key_file: flag("encryption-key-file"),

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{
     api::{Secret, Secrets},
     check::{Change, claim_template, kept_secrets},
+    installed::Installed,
     plan::{Ca, Leaf, Plan},
     settings::Settings,
     setup::{missing_secrets, reject},
@@ -12,6 +13,10 @@ use super::{
 
 /// Returns the settings of an encrypted cluster, with further `--FLAG`s and `VOLUME=SECRET,...`s.
 fn settings(changes: &str) -> Settings {
+    Settings::of(&stateful_set(changes), "existing")
+}
+
+fn stateful_set(changes: &str) -> Value {
     let words = format!(
         "--initial-advertise-peer-urls=https://a --peer-cert-allowed-cn=peer \
          --encryption-key-file=/key peer=a encryption-key=a backup-key=a {changes}"
@@ -25,8 +30,7 @@ fn settings(changes: &str) -> Settings {
     }));
     let env = json!([{ "name": "ETCD_BACKUP_TO", "value": "s3://a" }]);
     let pod = json!({ "containers": [{ "command": command, "env": env }], "volumes": volumes });
-    let set = json!({ "metadata": { "name": "o" }, "spec": { "template": { "spec": pod } } });
-    Settings::of(&set, "existing")
+    json!({ "metadata": { "name": "o" }, "spec": { "template": { "spec": pod } } })
 }
 
 fn secrets(contents: &[(&str, &str)]) -> Secrets {
@@ -54,6 +58,7 @@ fn rejects_exactly_the_changes_that_lock_members_out() {
         ("", "peer=b", Some("tls.peerSecret")),
         ("", plain, Some("encryption.with=none")),
         (plain, "", None),
+        (plain, "encryption-key=mistyped", Some("mistyped does not exist")),
         ("--encrypt-with=none", plain, None),
         ("", "encryption-key=both backup-key=copy", None),
         ("", "encryption-key=b", Some("encryption.keySecret")),
@@ -124,4 +129,50 @@ fn compares_claim_sizes_by_value() {
     };
     assert_eq!(claim_template(&set("1536Mi"), &set("1.5Gi")), None);
     assert!(claim_template(&set("8Gi"), &set("8G")).is_some());
+}
+
+/// Returns a namespace with three claims of the StatefulSet `name`.
+fn with_claims(name: &str, release: &str) -> Installed {
+    let claim = |i| json!({ "metadata": { "name": format!("data-{name}-{i}"), "labels": { "of": release } } });
+    let claims = json!({ "items": Value::from_iter((0..3).map(claim)) });
+    Installed { secrets: Secrets::new(), stateful_set: None, claims }
+}
+
+#[test]
+fn claims_without_a_record_prevent_renaming_and_new_keys() {
+    let plan = Plan { labels: json!({ "of": "this" }), ..plan("m") };
+    let check = |name, release| {
+        with_claims(name, release).objections(&plan, &settings("")).unwrap().concat()
+    };
+    assert!(check("store", "this").contains("the volumes of store, and o would start empty"));
+    assert!(check("o", "this").contains("may need the Secret a"));
+    assert_eq!([check("store", "other"), check("o", "other")], ["", ""]);
+}
+
+#[test]
+fn stopped_cluster_cannot_shrink() {
+    let (plan, mut installed) = (Plan::default(), with_claims("o", ""));
+    let scaled = |replicas| Settings { replicas, ..settings("") };
+    for replicas in [3, 0, 0] {
+        let record = installed.record(&plan, &scaled(replicas)).unwrap();
+        installed.secrets.insert(plan.record.clone(), record);
+    }
+    let objections =
+        [0, 1, 3, 5].map(|count| installed.objections(&plan, &scaled(count)).unwrap().len());
+    assert_eq!(objections, [0, 1, 0, 0]);
+}
+
+#[test]
+fn serving_members_count_although_the_record_is_stale() {
+    let (plan, mut installed) = (Plan::default(), with_claims("o", ""));
+    let plain = settings("--encryption-key-file= encryption-key=");
+    installed.secrets.insert(plan.record.clone(), installed.record(&plan, &plain).unwrap());
+    let mut encrypted = stateful_set("");
+    encrypted["metadata"]["annotations"] = json!({ "orrery/settings": "" });
+    for (ready, objections) in [(2, 0), (3, 1)] {
+        encrypted["status"] =
+            json!({ "replicas": 3, "updatedReplicas": 1, "readyReplicas": ready });
+        installed.stateful_set = Some(encrypted.clone());
+        assert_eq!(installed.objections(&plan, &plain).unwrap().len(), objections);
+    }
 }

@@ -37,7 +37,7 @@ A job that precedes the other resources. Takes purpose, and the arguments of hoo
 pod is immutable, so for `kubectl apply` the name changes with it.
 */}}
 {{- define "orrery.hookJob" -}}
-{{- $pod := include "orrery.clientPod" (set . "isHook" true) -}}
+{{- $pod := include "orrery.jobPod" (set . "isHook" true) -}}
 {{- $_ := set . "name" (printf "%s-%s-%s" (include "orrery.name" .root) .purpose (sha256sum $pod | trunc 8)) -}}
 apiVersion: batch/v1
 kind: Job
@@ -45,10 +45,19 @@ metadata: {{- include "orrery.hookMetadata" (set . "isJob" true) | nindent 2 }}
 spec:
   backoffLimit: 0
   ttlSecondsAfterFinished: 3600
-  template:
-    metadata:
-      labels: {orrery/job: {{ .purpose }}}
-    spec: {{- $pod | nindent 6 }}
+  # Argo CD would wait forever for a pod that cannot start.
+  activeDeadlineSeconds: 600
+  template: {{- $pod | nindent 4 }}
+{{- end -}}
+
+{{/* The pod template of a job. Takes purpose, and the arguments of clientPod. */}}
+{{- define "orrery.jobPod" -}}
+metadata:
+  labels: {{ merge (dict "orrery/job" .purpose) ((.root.Values.setup).podLabels | default dict) | toJson }}
+  {{- with (.root.Values.setup).podAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+spec: {{- include "orrery.clientPod" . | nindent 2 }}
 {{- end -}}
 
 {{/*

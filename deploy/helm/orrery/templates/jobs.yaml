@@ -16,7 +16,7 @@
 {{- $steps = append $steps (concat (list "orrery" "audit" "enable" "--command-timeout=1m") ($reads | default (list "--no-reads"))) }}
 {{- end }}
 {{- if $steps }}
-{{- $pod := include "orrery.clientPod" (dict "root" . "steps" $steps) }}
+{{- $pod := include "orrery.jobPod" (dict "root" . "purpose" "members" "steps" $steps) }}
 ---
 # Readmits removed members, and enables authentication and auditing. As a hook it would run only after `--wait`
 # has waited for these members. The revision is always 1 under `helm template`, so the name depends on the pod too.
@@ -28,9 +28,6 @@ metadata:
   labels: {{- include "orrery.labels" . | nindent 4 }}
 spec:
   backoffLimit: 10
-  template:
-    metadata:
-      labels: {orrery/job: members}
-    spec: {{- $pod | nindent 6 }}
+  template: {{- $pod | nindent 4 }}
 {{- end }}
 {{- end }}

@@ -26,3 +26,20 @@
 {{- fail "backup names the same store as restoreFrom, so this cluster would write to it" }}
 {{- end }}
 {{- end }}
+{{- if and (include "orrery.isSubchart" .) (not (include "orrery.hasSetup" .)) }}
+{{- $name := include "orrery.name" . }}
+{{- range $pod := splitList "," (include "orrery.members" .) | compact }}
+{{- with lookup "v1" "Pod" $.Release.Namespace $pod }}
+{{- if not (hasKey .metadata.labels "orrery/cluster") }}
+{{- fail (printf "without the setup job, the Services would drop running pods; run `kubectl label pod %s orrery/cluster=%s`, and the same for the other members" $pod $name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and $tls.enabled (ne $tls.source "existing") }}
+{{- $secrets := dict }}
+{{- range list "server" "peer" "client" }}{{ $_ := set $secrets (include "orrery.tlsSecret" (list $ .)) true }}{{ end }}
+{{- if lt (len $secrets) 3 }}
+{{- fail "tls.serverSecret, tls.peerSecret and tls.clientSecret must differ, unless tls.source=existing" }}
+{{- end }}
+{{- end }}
