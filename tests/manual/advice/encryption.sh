@@ -1,6 +1,6 @@
 #!/bin/bash
 # Encryption that is missing or incomplete, and master keys that cannot be read.
-advised_cluster
+advised_cluster set_all ETCD_AUTO_COMPACTION_RETENTION=10s
 orrery members set m1,m2
 orrery members set m1,m2,m3
 eventually has_voters 3

@@ -64,7 +64,8 @@ async fn quota_overrides_the_flags_after_checks_of_all_members() {
 #[tokio::test]
 async fn retention_applies_without_a_restart_and_is_audited() {
     let mut listed = Listed::prepare(1, 1);
-    listed.set_flags(&[&format!("--audit-log-dir={}", listed.path("audit").display())]);
+    let key = format!("--encryption-key-file={}", listed.path("secret").display());
+    listed.set_flags(&[&key, &format!("--audit-log-dir={}", listed.path("audit").display())]);
     listed.cluster.restart(&[0]).await.unwrap();
     listed.succeeds("audit enable").await;
     listed.put(0, "k").await;
@@ -75,6 +76,8 @@ async fn retention_applies_without_a_restart_and_is_audited() {
         result.contains("has been compacted").then_some(()).ok_or(result)
     })
     .await;
+    // The file with the progress of compaction must not keep a key rotation from finishing.
+    listed.succeeds("encryption rotate").await;
     listed.succeeds("capacity set --retention 1.5d").await;
     shows(&listed, 1, "36h (cluster)").await;
     listed.succeeds("capacity set --retention-revisions 500").await;

@@ -13,7 +13,9 @@ pub(super) fn tasks(config: &Config, node: &Node, dir: &DataDir) -> Vec<BoxFutur
     let mut tasks = Vec::new();
     // A witness has nothing to compact.
     if config.labels.role() != Role::Witness {
-        tasks.push(auto_compaction::run(node.clone(), config.auto_compaction, dir.state()).boxed());
+        // In the store's directory, its file would count as data that has yet to be encrypted.
+        let dir = dir.path().to_owned();
+        tasks.push(auto_compaction::run(node.clone(), config.auto_compaction, dir).boxed());
     }
     if let megabytes @ 1.. = config.settings.bootstrap_defrag_threshold_megabytes {
         let (quota, bytes) = (node.quota.clone(), megabytes.saturating_mul(1 << 20));
