@@ -79,7 +79,8 @@ func TestMembersAreSpreadOverZones(t *testing.T) {
 			status: {capacity: {cpu: 8, memory: 32Gi, pods: 10}}}`, node, zone)
 	}
 	t.Cleanup(func() { r.kubectl("delete", "nodes", "--selector=simulated") })
-	r.deploy(`--set-json={"nodeSelector": {"simulated": "yes"}, "tolerations": [{"operator": "Exists"}]}`)
+	// These nodes have no kubelet that could run the setup job.
+	r.deploy("--no-hooks", `--set-json={"nodeSelector": {"simulated": "yes"}, "tolerations": [{"operator": "Exists"}]}`)
 	eventually(t, func() error {
 		var zones []string
 		for _, node := range r.pods("spec.nodeName") {

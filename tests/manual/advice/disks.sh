@@ -31,7 +31,8 @@ follow 1
 resolved disk-full alarm encryption-stalled
 
 orrery audit enable
-fill_disk audit 0
+# The audit log may grow between measuring and filling.
+eventually fill_disk audit 0
 found audit-failing 'Free space in --audit-log-dir'
 mv audit/other other
 resolved audit-failing

@@ -36,11 +36,11 @@ impl RecentActivity {
         observed.sort_by_key(|(event, _)| Reverse(event.age_ms));
         let mut events: Vec<(ActivityEvent, Vec<String>)> = Vec::new();
         for (event, name) in observed {
-            // A member may learn of an election or a change at any later time.
+            // The term identifies an election, however late a member learns of it.
             let is_same = |(first, observers): &&mut (ActivityEvent, Vec<String>)| {
                 first.summary == event.summary
                     && !observers.contains(name)
-                    && (matches!(event.kind(), EventKind::Election | EventKind::Change)
+                    && (event.kind() == EventKind::Election
                         || first.age_ms - event.age_ms <= SAME_EVENT_MS)
             };
             match events.iter_mut().rfind(is_same) {
