@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Admin, KeyFile};
 use crate::{
@@ -133,8 +133,10 @@ impl Admin {
     }
 
     async fn probe(&self, id: MemberId) -> PeerLink {
-        let dial = timeout(PROBE_TIME, Box::pin(self.ctx.raft.reconnect_error(id)));
-        let (link, dial_error) = futures::join!(self.probe_connection(id), dial);
+        let deadline = Instant::now() + PROBE_TIME;
+        let link = self.probe_connection(id).await;
+        // Only afterwards, because concurrent TLS handshakes would add to the round-trip times.
+        let dial_error = timeout_at(deadline, Box::pin(self.ctx.raft.reconnect_error(id))).await;
         PeerLink { dial_error: dial_error.ok().flatten().unwrap_or_default(), ..link }
     }
 
