@@ -209,6 +209,30 @@ func TestAStopEndsTheCallsThatWait(t *testing.T) {
 	check(t, err)
 }
 
+func TestAStopLeavesNoKeysOfCallsThatAreJoiningTheQueue(t *testing.T) {
+	t.Parallel()
+	ctx, c := deadline(t), startCluster(t, 3, "--client-redirection=false")
+	leader := c.leader()
+	follower := (leader + 1) % 3
+	c.Members[follower].Process.Send(syscall.SIGTERM)
+	<-c.Members[follower].Process.Ended()
+	c.Members[follower].Environment = []string{"FAILPOINTS=apply-stalled=sleep(2000)"}
+	c.restart(follower)
+	stopped, other := callMember(t, c.Members[follower]), callMember(t, c.Members[leader])
+	_, err := stopped.lock.Lock(ctx, lockRequest(other.grant(t, ctx)))
+	check(t, err)
+	lease := other.grant(t, ctx)
+	// The follower applies the waiter's key only after it has begun to stop.
+	_, err = other.kv.Put(ctx, &pb.PutRequest{Key: []byte("stall-apply")})
+	check(t, err)
+	waiting := stopped.beginLock(ctx, lease)
+	other.waitKeys(t, ctx, 2)
+
+	c.Members[follower].Process.Send(syscall.SIGTERM)
+	expect(t, "code of the lock", status.Code((<-waiting).err), codes.Unavailable)
+	other.waitKeys(t, ctx, 1)
+}
+
 func TestHashIsOverAllThatAMemberHas(t *testing.T) {
 	t.Parallel()
 	ctx, c := deadline(t), startCluster(t, 1)

@@ -7,7 +7,7 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
 use crate::{
@@ -65,6 +65,11 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Makes shutdown wait until the result is dropped.
+    pub(crate) fn delay_shutdown(&self) -> TaskTrackerToken {
+        self.services.0.cleanup.token()
+    }
+
     /// Spawns cleanup work that outlives the RPC. Shutdown waits for it.
     pub(crate) fn spawn_cleanup(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.services.0.cleanup.spawn(work);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::Status;
 
 use crate::{
@@ -81,10 +82,12 @@ impl Queue {
         txn: TxnRequest,
     ) -> Result<(TxnResponse, Waiter), Status> {
         let admitted = self.client.admit(txn).await?;
+        let shutdown = self.client.delay_shutdown();
         node::uncancelled(async move {
             let joined = self.client.run(admitted).await?;
             let on_drop = if joined.succeeded { OnDrop::LeaveUnlessFirst } else { OnDrop::Keep };
-            let waiter = Waiter { queue: self, key, created: create_rev(&joined), on_drop };
+            let created = create_rev(&joined);
+            let waiter = Waiter { queue: self, key, created, on_drop, _shutdown: shutdown };
             Ok((joined, waiter))
         })
         .await
@@ -154,6 +157,8 @@ pub(crate) struct Waiter {
     key: Bytes,
     created: i64,
     on_drop: OnDrop,
+    /// Held from before the key is written, so that a member does not stop without deleting it.
+    _shutdown: TaskTrackerToken,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
