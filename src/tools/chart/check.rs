@@ -21,8 +21,9 @@ pub(super) struct Change<'a> {
 impl Change<'_> {
     /// Returns each reason to reject the change, with what to do instead.
     pub(super) fn objections(&self, plan: &Plan) -> Vec<String> {
-        if let Some(objection) = self.addresses() {
-            return vec![objection];
+        // The other checks protect the volumes, which a renamed StatefulSet does not use.
+        if self.old.name != self.new.name {
+            return vec![renamed(&self.old.name, &self.new.name)];
         }
         let lost = plan.keys.keys().filter(|name| self.old.uses(name));
         let lost = lost.filter(|name| !self.secrets.contains_key(*name));
@@ -33,7 +34,7 @@ impl Change<'_> {
         let lost = lost.chain(lost_cas.map(|ca| &ca.secret)).map(|name| {
             format!("the Secret {name} is in use but missing; create it again from your copy")
         });
-        let changed = [self.certificates(), self.master_key(), self.backup_key()];
+        let changed = [self.addresses(), self.certificates(), self.master_key(), self.backup_key()];
         lost.chain(self.unknown_secrets(plan)).chain(changed.into_iter().flatten()).collect()
     }
 
@@ -47,16 +48,16 @@ impl Change<'_> {
         unknown.map(|name| format!("the Secret {name} does not exist; create it first"))
     }
 
-    /// Returns whether a source of master keys is removed, which the members have to confirm.
-    pub(super) fn removes_key_source(&self) -> bool {
-        self.old.key_sources().any(|old| self.new.key_sources().all(|new| new != old))
+    /// Returns whether a source of master keys is removed while the current one stays, which the
+    /// members have to confirm.
+    pub(super) fn removes_former_key_source(&self) -> bool {
+        let is_removed = |old| self.new.key_sources().all(|new| new != old);
+        self.old.key_sources().any(is_removed)
+            && !self.old.current_key_source().is_some_and(is_removed)
     }
 
     fn addresses(&self) -> Option<String> {
         let Change { old, new, .. } = self;
-        if old.name != new.name {
-            return Some(renamed(&old.name, &new.name));
-        }
         let value = if old.has_tls() == new.has_tls() { "clusterDomain" } else { "tls.enabled" };
         (old.peer_url != new.peer_url)
             .then(|| format!("{value} cannot change: the members dial {}", old.peer_url))

@@ -79,19 +79,19 @@ impl Installed {
         // After an upgrade without hooks, the record is stale.
         let running = self.stateful_set.as_ref().filter(|set| is_rolled_out(set));
         let running = running.map(|set| Settings::of(set, &old.issuer));
+        let running = running.filter(|running| running != old);
+        let mut objections = Vec::new();
         for old in [old].into_iter().chain(&running) {
             let change = Change { old, new, secrets: &self.secrets };
-            let objections = change.objections(plan);
-            if !objections.is_empty() {
-                return Ok(objections);
-            }
-            if change.removes_key_source() && !self.confirms(old)? {
+            let mut found = change.objections(plan);
+            if change.removes_former_key_source() && !self.confirms(old)? {
                 let objection = "not all members confirm that the removed master key is unused; \
                                  see `orrery encryption status`";
-                return Ok(vec![objection.to_owned()]);
+                found.push(objection.to_owned());
             }
+            found.retain(|objection| !objections.contains(objection));
+            objections.extend(found);
         }
-        let mut objections = Vec::new();
         let voters = old.replicas.min(self.volumes(&old.name));
         if self.replicas() == 0 && (1..voters).contains(&new.replicas) {
             let count = old.replicas;

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::api::{items, text};
 
 /// Stored as JSON in a Secret, which outlives the release as the volumes do.
-#[derive(Clone, Default, Deserialize, Serialize)]
+#[derive(Clone, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Settings {
     pub(super) name: String,

@@ -176,3 +176,16 @@ fn serving_members_count_although_the_record_is_stale() {
         assert_eq!(installed.objections(&plan, &plain).unwrap().len(), objections);
     }
 }
+
+#[test]
+fn one_objection_does_not_hide_the_others() {
+    let (plan, mut installed) = (Plan::default(), with_claims("o", ""));
+    let old = Settings { replicas: 3, ..settings("") };
+    installed.secrets.insert(plan.record.clone(), installed.record(&plan, &old).unwrap());
+    let changes = "--initial-advertise-peer-urls=https://b --encryption-key-file= encryption-key=";
+    let new = Settings { replicas: 1, ..settings(changes) };
+    let found = installed.objections(&plan, &new).unwrap().join("\n");
+    for cause in ["clusterDomain", "encryption.with=none", "cannot shrink"] {
+        assert!(found.contains(cause), "{found}");
+    }
+}
