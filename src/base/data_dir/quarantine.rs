@@ -3,7 +3,7 @@
 use std::{
     fs::{self, DirBuilder, File},
     io,
-    os::unix::fs::DirBuilderExt,
+    os::unix::fs::{DirBuilderExt, symlink},
     path::{Path, PathBuf},
 };
 
@@ -93,8 +93,11 @@ pub fn excluded_data(path: &Path) -> Vec<PathBuf> {
 
 fn list(path: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let matching = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-    matching.map(|entry| entry.path()).collect()
+    entries.map(|entry| entry.path()).filter(|path| has_prefix(path, prefix)).collect()
+}
+
+fn has_prefix(path: &Path, prefix: &str) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix))
 }
 
 /// Moves a member's files into a new quarantine directory under `path`, and returns it. Files in
@@ -117,9 +120,8 @@ pub fn set_aside_removed(
     removal: Removal,
 ) -> Result<PathBuf, Error> {
     let dirs = [path].into_iter().chain(log_dir);
-    let kept: Vec<PathBuf> = dirs.clone().flat_map(excluded_data).collect();
     let mut earlier: Vec<PathBuf> = dirs.flat_map(|dir| list(dir, REMOVED_PREFIX)).collect();
-    earlier.retain(|dir| !kept.contains(dir));
+    earlier.retain(|dir| !has_prefix(dir, EXCLUDED_PREFIX));
     let prefix = match removal {
         Removal::Agreed => REMOVED_PREFIX,
         Removal::Forced => EXCLUDED_PREFIX,
@@ -140,8 +142,18 @@ fn set_aside(path: &Path, log_dir: Option<&Path>, prefix: &str) -> Result<PathBu
     if let Some((dir, Ok(entries))) = log_dir.map(|dir| (dir, fs::read_dir(dir))) {
         let files = entries.flatten().filter(|entry| entry.path().is_file());
         move_into(dir, &name, files.map(|entry| entry.path()).collect()).map_err(io_err)?;
+        update_link(&path.join(&name).join("log"), &dir.join(&name)).map_err(io_err)?;
     }
     Ok(path.join(name))
+}
+
+/// Points `link` at the moved log files. Its old target will hold the log of the next member.
+fn update_link(link: &Path, target: &Path) -> io::Result<()> {
+    if !link.is_symlink() {
+        return Ok(());
+    }
+    fs::remove_file(link)?;
+    symlink(std::path::absolute(target)?, link)
 }
 
 fn move_into(dir: &Path, name: &str, paths: Vec<PathBuf>) -> io::Result<()> {
@@ -168,6 +180,20 @@ mod tests {
     use crate::data_dir::Token;
 
     const TOKEN: Token<'static> = Token { value: "t", is_set: false };
+
+    #[test]
+    fn excluded_data_keeps_its_own_log_through_later_removals() {
+        let (dir, wal) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let remove = |log: &str, removal| {
+            symlink(wal.path(), DataDir::open(dir.path(), TOKEN).unwrap().log()).unwrap();
+            fs::write(wal.path().join("1.log"), log).unwrap();
+            set_aside_removed(dir.path(), Some(wal.path()), removal).unwrap()
+        };
+        let excluded = remove("first", Removal::Forced);
+        let removed = remove("second", Removal::Agreed);
+        assert_eq!(fs::read(excluded.join("log/1.log")).unwrap(), b"first");
+        assert_eq!(fs::read(removed.join("log/1.log")).unwrap(), b"second");
+    }
 
     #[test]
     fn quarantine_preserves_data_and_resets_incarnation() {
