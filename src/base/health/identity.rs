@@ -24,7 +24,10 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
 }
 
 fn excluded_data(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
-    cluster.group_by(|report| &report.excluded_data).map(|(dir, name)| {
+    let dirs = cluster.reporting().flat_map(|(member, report)| {
+        report.excluded_data.iter().map(move |dir| (dir, &member.name))
+    });
+    dirs.map(|(dir, name)| {
         let message = format!("{name} may have writes that a forced recovery left out, in {dir}.");
         let fix = format!(
             "Run `mv {dir} {name}.lost`, and follow docs/recover/split-brain.md#if-the-sides-have-met"

@@ -44,7 +44,7 @@ fn raise_quota(cluster: &Cluster<'_>) -> String {
     let reports = || cluster.reporting().map(|(_, report)| report);
     let stores = || reports().filter_map(|report| report.care.as_ref()?.capacity);
     if cluster.observation.is_denied {
-        return "Run this command as root, to see how to raise the quota.".to_owned();
+        return "Add --user root, to see how to raise the quota.".to_owned();
     }
     let is_overridden =
         stores().any(|store| store.cluster.is_some_and(|c| c.quota_bytes.is_some()));

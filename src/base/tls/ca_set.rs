@@ -13,6 +13,8 @@
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+
 use super::{CertificateAuthority, Error, generate::write, read};
 
 /// The file for `--trusted-ca-file`.
@@ -105,13 +107,32 @@ fn peer_ca(dir: &Path, years: u32) -> Result<CertificateAuthority, Error> {
 
 /// Removes each certificate of `others` from `bundle`. There are several while a CA is replaced.
 fn without(bundle: &str, others: &str) -> String {
-    let certificates = others.split_inclusive("-----END CERTIFICATE-----\n");
-    let certificates = certificates.map(str::trim_start).filter(|pem| pem.contains("-----BEGIN"));
-    certificates.fold(bundle.to_owned(), |rest, pem| rest.replace(pem, ""))
+    let certificates = |text: &str| -> Vec<CertificateDer<'static>> {
+        let text = text.trim_start_matches('\u{feff}');
+        CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect()
+    };
+    let others = certificates(others);
+    let blocks = bundle.split_inclusive("-----END CERTIFICATE-----");
+    let kept = blocks.filter(|block| !certificates(block).iter().any(|der| others.contains(der)));
+    kept.collect::<String>().trim_start().to_owned()
 }
 
 /// Returns true if two CA bundles have a CA in common; false if either is unreadable.
 pub fn have_common_ca(a: &Path, b: &Path) -> bool {
     let [a, b] = [a, b].map(|path| read::roots("", path).unwrap_or_default());
     a.iter().any(|ca| b.iter().any(|other| other.der == ca.der))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removes_certificates_whatever_their_line_endings() {
+        let pem =
+            |body| format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
+        let [client, peer, next_peer] = ["AAAA", "BBBB", "CCCC"].map(pem);
+        let peers = format!("\u{feff}{next_peer}# old\n{}", peer.trim()).replace('\n', "\r\n");
+        assert_eq!(without(&format!("{peer}{client}{next_peer}"), &peers), client);
+    }
 }

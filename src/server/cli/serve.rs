@@ -99,6 +99,7 @@ fn start(
         }
     }
     let credentials = preflight::check(&config)?;
+    let jwt_files = credentials::key_files(&config);
     adopt::preserve_etcd_files(&config)?;
     // Reads FAILPOINTS; a no-op except in test builds.
     let _failpoints = fail::FailScenario::setup();
@@ -119,7 +120,7 @@ fn start(
         if quarantine(&keys, CheckDepth::Quick)? {
             continue;
         }
-        let secrets = (credentials.clone(), key_store);
+        let secrets = (credentials.clone(), &jwt_files[..], key_store);
         let action = run_member(&config, secrets, traces.is_some(), watchdog);
         let failure = ExitAction::Exit(ExitCode::FAILURE);
         let has_failed = action.as_ref().ok().is_none_or(|action| *action == failure);
@@ -150,7 +151,7 @@ fn start(
 /// resources are free for a restart.
 fn run_member(
     config: &Config,
-    (credentials, keys): (Credentials, Option<KeyStore>),
+    (credentials, jwt_files, keys): (Credentials, &[admin::KeyFile], Option<KeyStore>),
     is_traced: bool,
     watchdog: &Watchdog,
 ) -> Result<ExitAction> {
@@ -175,7 +176,9 @@ fn run_member(
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let threads = Threads::default();
-    let secrets = (tls, credentials, admin::Options { keys, ..auto_rejoin::options(config)? });
+    let mut options = admin::Options { keys, ..auto_rejoin::options(config)? };
+    options.key_files.extend_from_slice(jwt_files);
+    let secrets = (tls, credentials, options);
     let action =
         runtime.block_on(serve(config.clone(), data_dir, secrets, threads.clone(), watchdog));
     watchdog.enter(Phase::Stopping("background work on the data, log or audit directory"));

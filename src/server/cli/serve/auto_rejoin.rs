@@ -11,7 +11,7 @@ use tracing::warn;
 use super::{adopt, peer_dialer::PeerDialer, wal_dir::log_options};
 use crate::{
     backup::BackupStore,
-    config::{AuthToken, Config},
+    config::Config,
     membership::ids,
     node::admin::{self, JoinPolicy, KeyFile},
     storage::{Format, Location, Storage},
@@ -52,6 +52,7 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         let usable: io::Result<()> = std::fs::create_dir_all(&to.dir).and_then(|()| is_writable());
         usable.with_context(|| format!("--audit-log-dir {}", to.dir.display()))?;
     }
+    let token_file = config.admin.join_token_file.as_ref();
     Ok(admin::Options {
         audit_log: config.admin.audit_log.clone(),
         retention: config.auto_compaction.map(Into::into).unwrap_or_default(),
@@ -60,19 +61,13 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         exposure,
         join_policy,
         excluded_data: data_dir::excluded_data(&config.data_dir),
-        key_files: key_files(config),
+        key_files: Vec::from_iter(
+            token_file.and_then(|path| KeyFile::new("--join-token-file", path)),
+        ),
         rebuild_source_with: config.admin.rebuild_source_with.clone(),
         flags: config.admin.set_flags.clone(),
         ..Default::default()
     })
-}
-
-fn key_files(config: &Config) -> Vec<KeyFile> {
-    let mut files = vec![("--join-token-file", &config.admin.join_token_file)];
-    if let AuthToken::Jwt { public_key, private_key, .. } = &config.auth.token {
-        files.extend([("--auth-token", public_key), ("--auth-token", private_key)]);
-    }
-    files.into_iter().filter_map(|(flag, path)| KeyFile::new(flag, path.as_ref()?)).collect()
 }
 
 fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use crate::{
     config::{Auth, AuthToken, Config},
-    node::auth::{Jwt, JwtError, JwtFiles, Options, TokenKind},
+    node::{
+        admin::KeyFile,
+        auth::{Jwt, JwtError, JwtFiles, Options, TokenKind},
+    },
 };
 use base::tls;
 
@@ -24,4 +27,13 @@ pub(super) fn load(config: &Config) -> Result<Options, JwtError> {
         tls::Source::None | tls::Source::Automatic { .. } => false,
     };
     Ok(Options { tokens, bcrypt_cost, by_certificate })
+}
+
+/// Records the content of the files that [`load`] reads, so that status can report later changes.
+pub(super) fn key_files(config: &Config) -> Vec<KeyFile> {
+    let AuthToken::Jwt { public_key, private_key, .. } = &config.auth.token else {
+        return Vec::new();
+    };
+    let paths = public_key.iter().chain(private_key);
+    paths.filter_map(|path| KeyFile::new("--auth-token", path)).collect()
 }

@@ -134,14 +134,17 @@ impl Admin {
 
     async fn probe(&self, id: MemberId) -> PeerLink {
         let deadline = Instant::now() + PROBE_TIME;
-        let link = self.probe_connection(id).await;
+        let link = self.probe_connection(id, deadline).await;
+        if !link.error.is_empty() {
+            return link;
+        }
         // Only afterwards, because concurrent TLS handshakes would add to the round-trip times.
         let dial_error = timeout_at(deadline, Box::pin(self.ctx.raft.reconnect_error(id))).await;
         PeerLink { dial_error: dial_error.ok().flatten().unwrap_or_default(), ..link }
     }
 
-    async fn probe_connection(&self, id: MemberId) -> PeerLink {
-        let (raft, deadline) = (&self.ctx.raft, Instant::now() + PROBE_TIME);
+    async fn probe_connection(&self, id: MemberId, deadline: Instant) -> PeerLink {
+        let raft = &self.ctx.raft;
         let usual = raft.peers().lowest_round_trip(id).unwrap_or_default().as_micros() as u64;
         let mut best: Option<(Duration, i64)> = None;
         for _ in 0..PROBES {

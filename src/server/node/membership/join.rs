@@ -200,7 +200,7 @@ impl JoinCoordinator {
         let is_removed = members.is_removed(id) && !health.is_changing;
         let is_wanted = is_removed && members.wanted.contains(name);
         let cluster_id = if is_listed { ctx.identity.cluster.0 } else { 0 };
-        let own = history::owner(&ctx.storage.snapshot())?.history.unwrap_or_default();
+        let own = history::read(&ctx.storage.snapshot())?;
         let is_excluded = own.origin() == Origin::ForcedRecovery
             && req.is_query
             && req.history != own.id

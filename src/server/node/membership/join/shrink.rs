@@ -46,7 +46,7 @@ impl JoinCoordinator {
         let health = self.health(&current, &state);
         let members = Members { wanted: req.names.iter().cloned().collect(), ..current.clone() };
         let mut resp = rules::progress(&members, &health);
-        let history = history::owner(&self.ctx.storage.snapshot())?.history.unwrap_or_default();
+        let history = history::read(&self.ctx.storage.snapshot())?;
         if members.wanted == current.wanted
             || req.if_needed && !rules::is_needed(&current, &members, history.origin())
         {
