@@ -17,10 +17,8 @@ use base::proto::{
 use criterion::{
     BatchSize, BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
 };
-use server::{
-    state_machine::StateMachine,
-    storage::{Location, Storage},
-};
+use state_machine::StateMachine;
+use storage::{Location, Storage};
 use tempfile::TempDir;
 
 use crate::{

@@ -8,10 +8,8 @@ mod cpu_time;
 use base::proto::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use server::{
-    state_machine::{StateMachine, View},
-    storage::{Location, Storage},
-};
+use state_machine::{StateMachine, View};
+use storage::{Location, Storage};
 use tempfile::TempDir;
 
 use crate::{

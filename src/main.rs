@@ -26,21 +26,21 @@ fn main() -> ExitCode {
 fn run(mut args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     if tool::binary_name() == ETCDUTL {
         base::permissions::restrict_umask();
-        return server::cli::etcdutl(args);
+        return cli::etcdutl(args);
     }
     if args.first().is_some_and(|first| first == "help") {
         args.remove(0);
         if args.first().is_none_or(|first| first == "help") {
-            return Ok(tool::print(server::cli::USAGE));
+            return Ok(tool::print(cli::USAGE));
         }
         args.push("--help".into());
     }
     let command = args.first().and_then(|first| first.to_str());
     if command == Some(tools::completion::COMMAND) {
-        return tools::completion::run(args, server::cli::command());
+        return tools::completion::run(args, cli::command());
     }
     match command.and_then(tools::find) {
         Some(tool) => tool(args),
-        None => server::cli::run(args, &tools::COMMANDS.map(|(name, _)| name)),
+        None => cli::run(args, &tools::COMMANDS.map(|(name, _)| name)),
     }
 }

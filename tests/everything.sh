@@ -20,8 +20,7 @@ fi
 jepsen/install-tools.sh || true
 # One build for everything: it makes the binary, too, which the Go tests then use.
 step tests make --no-print-directory rust-tests
-# Builds for half a minute when the server's decoders have changed, in two when all is new.
-step fuzz fuzz/run 5
+step fuzz fuzz/run smoke
 if command -v go >/dev/null; then
     step go-check make --no-print-directory go-check
     step go-helpers make --no-print-directory go-helpers

@@ -10,34 +10,20 @@ use std::{
 #[path = "tidy/layers.rs"]
 mod layers;
 
-use layers::{ALL, LAYERS, LOWER, NODE_LAYERS};
-
 /// Modules that must produce identical state on every member.
-const DETERMINISTIC: &[&str] = &[
-    "types",
-    "membership",
-    "lease",
-    "mvcc",
-    "auth",
-    "alarm",
-    "migration",
-    "region",
-    "state_machine",
-];
+const DETERMINISTIC: &[&str] =
+    &["src/base/types", "src/base/region", "src/store", "src/state_machine"];
 /// Leader-only files in those modules, which may read the clock.
-const NOT_REPLICATED: &[&str] = &["src/server/lease/expiry.rs", "src/server/lease/expiry/tests.rs"];
+const NOT_REPLICATED: &[&str] = &["src/store/lease/expiry.rs", "src/store/lease/expiry/tests.rs"];
 /// Sources of nondeterminism.
 const NONDETERMINISTIC: &[&str] =
     &["Instant::now", "SystemTime", "rand::", "tokio::", "env::", "HashMap", "HashSet"];
 
 /// Restricted patterns: the pattern, the paths allowed to use it, and the error message.
 const RESTRICTED: &[(&str, &[&str], &str)] = &[
-    ("rocksdb::", &["src/server/storage", "src/encrypted_fs"], "only `storage` may use RocksDB"),
-    // The log filter refers to openraft's log targets, not its types.
-    ("openraft::", &["src/server/raft", "src/base/telemetry.rs"], "only `raft` may use openraft"),
     (
         "env::",
-        &["src/server/config", "src/base/tool", "src/encrypted_fs/build.rs"],
+        &["src/cli/config", "src/base/tool", "src/encrypted_fs/build.rs"],
         "only `config` and `tool` read the environment",
     ),
     ("super::super", &[], "use a `crate::` path"),
@@ -71,9 +57,9 @@ const STATUS_CONSTRUCTORS: &[&str] = &[
     "with_metadata",
     "from_error",
 ];
-const STATUS_FILE: &str = "src/server/grpc/status.rs";
-/// `node::Status` is unrelated: it is the member's own status.
-const OTHER_STATUS: &str = "src/server/node";
+const STATUS_FILES: [&str; 2] = ["src/api/grpc/status.rs", "src/node/error/status.rs"];
+/// `member::Status` is unrelated: it is the member's own status.
+const OTHER_STATUS: &str = "src/member";
 
 const BANNED_NAMES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc", "mod"];
 /// Type names, in lower case, that are metaphors or name no subject. See CONTRIBUTING.md.
@@ -116,7 +102,7 @@ fn check(path: &Path, text: &str) -> Vec<String> {
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
     if path.starts_with("src") && !is_tests(path) {
         check_layers(code, &mut errors);
-        check_node_layers(code, &mut errors);
+        check_order(code, &mut errors);
         check_patterns(code, &mut errors);
     }
     errors.messages
@@ -126,12 +112,20 @@ fn check(path: &Path, text: &str) -> Vec<String> {
 fn is_tests(path: &Path) -> bool {
     let Some((name, dir)) = path.file_stem().zip(path.parent()) else { return false };
     let name = name.to_string_lossy();
-    let parent = dir.with_extension("rs");
+    let parent = module_file(dir);
     let Ok(text) = std::fs::read_to_string(&parent) else { return name == "tests" };
+    if text.contains(&format!("feature = \"test-util\"))]\npub mod {name};")) {
+        return true;
+    }
     let declarations = ["mod", "pub(crate) mod", "pub(super) mod"];
     let is_declared_for_tests =
         |declaration: &&str| text.contains(&format!("#[cfg(test)]\n{declaration} {name};"));
-    declarations.iter().any(is_declared_for_tests) || is_tests(&parent)
+    declarations.iter().any(is_declared_for_tests) || parent != path && is_tests(&parent)
+}
+
+/// Returns the file that declares the modules in `dir`.
+fn module_file(dir: &Path) -> PathBuf {
+    if dir.join("Cargo.toml").exists() { dir.join("lib.rs") } else { dir.with_extension("rs") }
 }
 
 struct Violations<'a> {
@@ -199,42 +193,40 @@ fn starts_function(line: &str) -> bool {
 }
 
 fn check_layers(code: &str, errors: &mut Violations<'_>) {
-    let module = errors.module();
-    if !["src/base", "src/server"].iter().any(|layered| errors.path.starts_with(layered)) {
+    let crates = [("src/base", layers::BASE), ("src/store", layers::STORE)];
+    let Some((_, layers)) = crates.iter().find(|(dir, _)| errors.path.starts_with(dir)) else {
         return;
-    }
-    let layer = |target: &str| LAYERS.iter().position(|(name, _)| *name == target);
-    let Some(own) = layer(&module) else {
-        let message = format!("`{module}` has no layer: add it to LAYERS and ARCHITECTURE.md");
-        return errors.add(0, message);
     };
-    for (pos, target) in imports(code) {
-        // Only modules have layers; types defined in lib.rs do not.
-        let Some(other) = layer(target) else { continue };
-        let allowed = match LAYERS[own].1 {
-            ALL => true,
-            LOWER => other < own,
-            may_import => may_import.split(' ').any(|name| name == target),
-        };
-        if other != own && !allowed {
+    let module = errors.module();
+    let layer = |target: &str| layers.iter().find(|(name, _)| *name == target);
+    let Some((_, allowed)) = layer(&module) else {
+        if module != "lib" {
+            errors.add(0, format!("`{module}` has no layer: add it to layers.rs"));
+        }
+        return;
+    };
+    for (pos, target) in segments_after(code, "crate::") {
+        let is_allowed = target == module || allowed.split(' ').any(|name| name == target);
+        // Only modules have layers; macros do not.
+        if layer(target).is_some() && !is_allowed {
             errors.add(pos, format!("`{module}` may not import `{target}`"));
         }
     }
 }
 
-fn check_node_layers(code: &str, errors: &mut Violations<'_>) {
-    let Ok(relative) = errors.path.strip_prefix("src/server/node") else { return };
-    let first = relative.components().next().map(|part| part.as_os_str().to_string_lossy());
-    let layer = |target: &str| NODE_LAYERS.split(' ').position(|name| name == target);
-    let module = first.unwrap_or_default().replace(".rs", "");
+fn check_order(code: &str, errors: &mut Violations<'_>) {
+    let is_own = |name: &str| errors.path.starts_with(format!("src/{name}"));
+    let Some((name, order)) = layers::ORDERED.iter().find(|(name, _)| is_own(name)) else { return };
+    let layer = |target: &str| order.split(' ').position(|name| name == target);
+    let module = errors.module();
     let Some(own) = layer(&module) else { return };
-    let node = fs::read_to_string("src/server/node.rs").unwrap();
-    let mut names = segments_after(code, "node::");
-    if relative.components().count() == 1 {
+    let root = fs::read_to_string(format!("src/{name}/lib.rs")).unwrap();
+    let mut names = segments_after(code, "crate::");
+    if errors.path.components().count() == 3 {
         names.extend(segments_after(code, "super::"));
     }
     for (pos, name) in names {
-        let target = exporter(&node, name).unwrap_or(name);
+        let target = exporter(&root, name).unwrap_or(name);
         if layer(target).is_some_and(|other| other > own) {
             errors.add(pos, format!("`{module}` is below `{target}`, and may not import it"));
         }
@@ -250,9 +242,8 @@ fn exporter<'a>(code: &'a str, name: &str) -> Option<&'a str> {
 
 fn check_patterns(code: &str, errors: &mut Violations<'_>) {
     let path = errors.path.clone();
-    let module = errors.module();
-    let is_tool = path.starts_with("src/tools");
-    if DETERMINISTIC.contains(&module.as_str()) && !is_tool && !is_under(&path, NOT_REPLICATED) {
+    let is_server = !is_under(&path, &["src/base", "src/tools"]);
+    if is_under(&path, DETERMINISTIC) && !is_under(&path, NOT_REPLICATED) {
         for word in NONDETERMINISTIC {
             for pos in occurrences(code, word) {
                 errors.add(pos, format!("`{word}` in a module that must be deterministic"));
@@ -266,17 +257,17 @@ fn check_patterns(code: &str, errors: &mut Violations<'_>) {
             }
         }
     }
-    for pos in occurrences(code, "tokio::").into_iter().filter(|_| path.starts_with("src/server")) {
+    for pos in occurrences(code, "tokio::").into_iter().filter(|_| is_server) {
         let names = code[pos..].split([';', '(', '!']).next().unwrap_or_default();
         if names.contains("sync::") && !occurrences(names, "watch").is_empty() {
             errors
                 .add(pos, "nested reads of tokio's watch deadlock; use `base::sync::watch`".into());
         }
     }
-    if !is_under(&path, &[STATUS_FILE, OTHER_STATUS]) {
+    if !is_under(&path, &STATUS_FILES) && !path.starts_with(OTHER_STATUS) {
         for constructor in STATUS_CONSTRUCTORS {
             for pos in occurrences(code, &format!("Status::{constructor}(")) {
-                errors.add(pos, format!("only {STATUS_FILE} may create a status"));
+                errors.add(pos, format!("only {} may create a status", STATUS_FILES.join(" and ")));
             }
         }
     }
@@ -296,11 +287,6 @@ fn occurrences(code: &str, word: &str) -> Vec<usize> {
         !is_suffix && !line.trim_start().starts_with("//")
     };
     code.match_indices(word).map(|(pos, _)| pos).filter(is_match).collect()
-}
-
-/// Returns the references to workspace modules, with their offsets.
-fn imports(code: &str) -> Vec<(usize, &str)> {
-    ["crate::", "base::"].iter().flat_map(|root| segments_after(code, root)).collect()
 }
 
 /// Returns the path segments that follow `root`, including in groups (`crate::{a, b::C}`).

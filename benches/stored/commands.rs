@@ -8,10 +8,8 @@ use base::{
     types::LogId,
 };
 use bytes::Bytes;
-use server::{
-    state_machine::{ApplyResult, Entry, Payload, StateMachine},
-    storage::Storage,
-};
+use state_machine::{ApplyResult, Entry, Payload, StateMachine};
+use storage::Storage;
 
 pub(crate) const VALUE_BYTES: usize = 256;
 

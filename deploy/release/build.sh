@@ -60,7 +60,7 @@ rocksdb() { CXX=$cxx OMP_THREAD_LIMIT=4 deploy/rocksdb/build.sh "$cache/rocksdb"
 ROCKSDB_LIB_DIR=$(rocksdb --where)
 export ROCKSDB_LIB_DIR
 rocksdb >/dev/null &
-cargo build "${cargo_flags[@]}" -p orrery-server -p orrery-tools
+cargo build "${cargo_flags[@]}" -p orrery-cli -p orrery-tools
 wait $!
 if [ "$arch" = amd64 ]; then
     cargo build "${cargo_flags[@]}" --bin orrery

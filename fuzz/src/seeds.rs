@@ -7,26 +7,14 @@ use futures::{executor::LocalPool, task::LocalSpawnExt};
 use prost::Message as _;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use crate::{
-    grpc::method,
-    raft::{
-        frame,
-        message::{
-            AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd,
-            SnapshotPart, SnapshotReply, SnapshotStart, TransferReply, TransferRequest, VoteReply,
-            VoteRequest,
-        },
-        transport::handshake::{Hello, HelloReply, Lane, Refusal},
-    },
-    targets::{
-        frame::side,
-        log_damage::{corruption, write},
-        log_files::options,
-        request::ONE_MESSAGE,
-    },
+use crate::targets::{
+    frame::side,
+    log_damage::{corruption, write},
+    log_files::options,
+    request::ONE_MESSAGE,
 };
+use api::grpc::method;
 use base::{
-    log::{Entry, EntryKind, FaultyFs, FileSystem, Log},
     proto::{
         etcdserverpb::{
             Compare, DeleteRangeRequest, LeaseGrantRequest, MemberAddRequest, PutRequest,
@@ -37,6 +25,16 @@ use base::{
     },
     types::{ClusterId, LogId, MemberId, TraceContext, Vote},
 };
+use raft::{
+    frame,
+    message::{
+        AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd,
+        SnapshotPart, SnapshotReply, SnapshotStart, TransferReply, TransferRequest, VoteReply,
+        VoteRequest,
+    },
+    transport::handshake::{Hello, HelloReply, Lane, Refusal},
+};
+use raft_log::{Entry, EntryKind, FaultyFs, FileSystem, Log};
 
 /// Environment variable naming the directory that a target writes its seeds to at startup.
 const SEEDS_DIR_ENV: &str = "ORRERY_FUZZ_SEEDS";

@@ -21,7 +21,7 @@ use base::{
 };
 use bytes::Bytes;
 use imbl::OrdMap;
-use server::state_machine::{Compaction, Rejection, Reply};
+use state_machine::{Compaction, Rejection, Reply};
 
 /// A persistent map. Clones share structure, so each revision costs only its changes.
 pub type Map = OrdMap<Bytes, KeyValue>;

@@ -19,29 +19,29 @@ mod error;
 mod header;
 mod health;
 mod http_header;
-mod interceptor;
-mod kv;
+pub mod interceptor;
+pub mod kv;
 mod lease;
 mod local_client;
 mod lock;
 mod maintenance;
 mod membership;
-mod method;
+pub mod method;
 mod metrics;
 mod migration;
 mod offload;
 mod queue;
 mod rate_limit;
-mod readiness;
+pub mod readiness;
 mod redirect;
 mod region;
-mod require_leader;
+pub mod require_leader;
 mod slow_log;
 mod snapshot;
 mod stats;
 mod status;
 mod trace;
-mod validate;
+pub mod validate;
 pub mod version;
 mod watch;
 
@@ -80,7 +80,6 @@ pub(crate) use self::{
     interceptor::is_grpc,
     slow_log::slow_calls,
 };
-use crate::node::{Admission, Node, ServingMode};
 use base::proto::{
     etcdserverpb::{
         auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
@@ -89,6 +88,7 @@ use base::proto::{
     v3electionpb::election_server::ElectionServer,
     v3lockpb::lock_server::LockServer,
 };
+use member::{Admission, Node, ServingMode};
 
 type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
 

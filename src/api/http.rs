@@ -2,7 +2,7 @@
 //! over HTTP/1.1 or HTTP/2, with or without TLS.
 
 mod access;
-mod authority;
+pub mod authority;
 mod client_certificate;
 mod coalesce;
 mod connection_limit;
@@ -10,7 +10,7 @@ mod debug;
 mod drain;
 mod executor;
 mod exposition;
-mod gateway;
+pub mod gateway;
 mod go_away;
 mod gzip;
 mod health;
@@ -41,11 +41,10 @@ pub use self::{
     serve::{HttpConfig, Listener, ListenerServices, ServiceSet, TlsSource, serve},
     waiting::router as waiting_router,
 };
-use crate::{
-    grpc::version,
-    membership::Versions,
-    node::{Node, VersionInfo},
-};
+use crate::grpc::version;
+use member::Node;
+use node::VersionInfo;
+use store::membership::Versions;
 
 /// Options for the HTTP routes of a client URL.
 #[derive(Clone, Debug)]

@@ -297,7 +297,7 @@ pub fn all_files(dir: &Path, name: &str) -> io::Result<Vec<(u64, PathBuf)>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::verify::Verifier;
+    use crate::verify::Verifier;
 
     fn destination(dir: &tempfile::TempDir, bytes_max: u64) -> Destination {
         Destination { dir: dir.path().into(), bytes_max, copies_to_stdout: false }

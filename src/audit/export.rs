@@ -12,14 +12,13 @@ use super::{
     chain::{Chain, Destination, LineHash},
     line::Line,
 };
-use crate::{
-    membership::history,
-    mvcc::{self, ChangedKey},
-    storage,
-};
 use base::{
     proto::{audit::AuditRecord, care::HistoryIdentity, mark::format_time},
     types::{Revision, SubRevision},
+};
+use store::{
+    membership::history,
+    mvcc::{self, ChangedKey},
 };
 
 /// A change of more keys continues in further lines.

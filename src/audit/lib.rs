@@ -14,13 +14,6 @@ use std::iter::Peekable;
 
 use prost::Message;
 
-use crate::{
-    mvcc,
-    storage::{
-        Batch, Cursor, Error, Rows, Snapshot,
-        tables::{self, MetaKey, Table},
-    },
-};
 use base::{
     proto::{
         audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame},
@@ -29,6 +22,11 @@ use base::{
     types::{KeyRange, Revision},
 };
 use record::NewRecord;
+use storage::{
+    Batch, Cursor, Error, Rows, Snapshot,
+    tables::{self, MetaKey, Table},
+};
+use store::mvcc;
 
 /// The streams of an audit log: the replicated records, and what only one member sees.
 pub const CHANGES: &str = "changes";

@@ -14,7 +14,7 @@ use tokio::{sync::Mutex, time::Instant};
 use tracing::{info, warn};
 
 use super::{Error, StoreConfig};
-use crate::storage::off_thread;
+use storage::off_thread;
 
 /// Minimum interval between reads of the credential files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,6 +27,8 @@ pub(super) struct Client {
     /// Whether writes use put-if-absent. Names are random, so this is only a precaution, but some
     /// bucket policies require it.
     is_conditional: AtomicBool,
+    /// Requests never block, so they need no runtime of their own.
+    pub(super) is_in_memory: bool,
 }
 
 struct CachedStore {
@@ -44,7 +46,22 @@ impl Client {
         let current = Mutex::new(CachedStore { store, files, read_at: Instant::now() });
         // On a local file system, a conditional write would need hard link support.
         let is_conditional = AtomicBool::new(!config.is_local());
-        Ok(Client { config: config.clone(), root, current, is_conditional })
+        Ok(Client { config: config.clone(), root, current, is_conditional, is_in_memory: false })
+    }
+
+    #[cfg(feature = "test-util")]
+    pub(super) fn in_memory() -> Client {
+        let config = StoreConfig::default();
+        let store = Arc::new(object_store::memory::InMemory::new());
+        let cached =
+            CachedStore { store, files: config.credential_files(), read_at: Instant::now() };
+        Client {
+            config,
+            root: Path::default(),
+            current: Mutex::new(cached),
+            is_conditional: AtomicBool::new(false),
+            is_in_memory: true,
+        }
     }
 
     /// Returns the store built from the latest well-formed credentials.

@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = MAGIC.len() + 1 + ID_BYTES + SALT_BYTES;
 const KEY_BYTES_MIN: usize = 24;
 
 /// The key that encrypts, followed by those that only decrypt.
-pub(super) struct Keys(Vec<Key>);
+pub struct Keys(Vec<Key>);
 
 struct Key {
     secret: Zeroizing<Vec<u8>>,
@@ -37,7 +37,7 @@ struct Key {
 }
 
 impl Keys {
-    pub(super) fn read(current: &Path, others: &[PathBuf]) -> Result<Keys, Error> {
+    pub fn read(current: &Path, others: &[PathBuf]) -> Result<Keys, Error> {
         base::encryption::disable_core_dumps();
         let others = others.iter().map(|path| Key::read("--backup-other-key-files", path));
         [Key::read("--backup-key-file", current)]
@@ -47,15 +47,17 @@ impl Keys {
             .map(Keys)
     }
 
-    pub(super) fn encrypt(&self, name: &str, content: &impl Message) -> Bytes {
-        self.0[0].encrypt(name, content)
+    pub fn encrypt(&self, name: &str, content: &impl Message) -> Bytes {
+        self.0[0].encrypt(name, content.encoded_len(), |object| content.encode_raw(object))
     }
 
-    pub(super) fn decrypt<M: Message + Default>(
-        &self,
-        name: &str,
-        object: Bytes,
-    ) -> Result<M, Error> {
+    /// Encrypts content that need not be a valid message.
+    #[cfg(feature = "test-util")]
+    pub(super) fn encrypt_bytes(&self, name: &str, content: &[u8]) -> Bytes {
+        self.0[0].encrypt(name, content.len(), |object| object.extend(content))
+    }
+
+    pub fn decrypt<M: Message + Default>(&self, name: &str, object: Bytes) -> Result<M, Error> {
         self.0[self.position(&object).unwrap_or(0)].decrypt(name, object)
     }
 
@@ -99,12 +101,12 @@ impl Key {
         id.zip(self.id).filter(|(a, b)| **a == *b).count() >= ID_BYTES - 1
     }
 
-    fn encrypt(&self, name: &str, content: &impl Message) -> Bytes {
+    /// `write` appends the plaintext, of `bytes` bytes.
+    fn encrypt(&self, name: &str, bytes: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         let salt: [u8; SALT_BYTES] = rand::random();
-        let mut object =
-            Vec::with_capacity(HEADER_BYTES + content.encoded_len() + AES_256_GCM.tag_len());
+        let mut object = Vec::with_capacity(HEADER_BYTES + bytes + AES_256_GCM.tag_len());
         object.extend([MAGIC, &[FORMAT], &self.id, &salt].concat());
-        content.encode_raw(&mut object);
+        write(&mut object);
         let (header, content) = object.split_at_mut(HEADER_BYTES);
         let (key, nonce, aad) = self.derive(name, header);
         let tag = key.seal_in_place_separate_tag(nonce, aad, content);

@@ -4,13 +4,13 @@ use bytes::Bytes;
 use prost::Message;
 
 use base::{
-    log::{Entry, EntryKind},
     proto::{
         care::{BackupChunk, BackupEntry, CommandHeader, Mark},
         command::{Command, command::Operation},
     },
     types::LogId,
 };
+use raft_log::{Entry, EntryKind};
 
 /// Returns the mark for `entry`, given the previous mark. The revision is carried over unchanged.
 pub fn advance(prev: Mark, entry: &Entry) -> Mark {

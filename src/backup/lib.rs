@@ -18,7 +18,7 @@ mod access;
 mod client;
 mod credentials_file;
 mod deadline;
-mod encryption;
+pub mod encryption;
 mod entries;
 mod history;
 mod inventory;
@@ -48,11 +48,9 @@ pub use replay_range::{ReplayRange, RestoreTarget};
 pub use store::BackupStore;
 pub use timeline::{BackupTimeline, INFLIGHT_CHUNKS_MAX, TimelineEnd};
 
-use crate::{
-    mvcc::Head,
-    storage::{self, Snapshot},
-};
+use ::store::mvcc::Head;
 use base::proto::{care::Mark, mark::now_ms};
+use storage::Snapshot;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {

@@ -5,17 +5,15 @@ use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{BackupStore, Error, ReplayRange, RestorePlan, RestoreTarget, entries};
-use crate::{
-    raft::{Formats, decode_entry},
-    state_machine::{ApplyResult, Position, StateMachine},
-    storage::{MemoryBudget, Scope, Storage, off_thread},
-};
 use base::{
-    log::Entry,
     memory,
     panics::contain,
     proto::care::{BackupChunk, BackupPart, Mark},
 };
+use raft::{Formats, decode_entry};
+use raft_log::Entry;
+use state_machine::{ApplyResult, Position, StateMachine};
+use storage::{MemoryBudget, Scope, Storage, off_thread};
 
 /// Limits on the objects that are prefetched.
 const PREFETCH_OBJECTS: usize = 32;

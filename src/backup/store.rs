@@ -23,11 +23,11 @@ use super::{
     encryption::Keys,
     runtime,
 };
-use crate::storage::off_thread;
 use base::{
     dependency::{Dependency, Kind, single_flight::SingleFlight},
     panics::contain,
 };
+use storage::off_thread;
 
 /// Time that a request may make no progress. A hung file system has no timeout of its own.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -75,6 +75,27 @@ impl BackupStore {
         let read = |current| Keys::read(current, &config.other_key_files);
         let key = config.key_file.as_deref().map(read).transpose()?.map(Arc::new);
         Ok(Self { client, url: base::secrets::redact_url(&config.url).into(), key, retry: None })
+    }
+
+    /// Returns a store in memory with `objects`, as pairs of name and plaintext.
+    ///
+    /// # Errors
+    /// Fails if the key file is invalid.
+    #[cfg(feature = "test-util")]
+    pub async fn in_memory(
+        key_file: &std::path::Path,
+        objects: impl IntoIterator<Item = (String, Vec<u8>)>,
+    ) -> Result<BackupStore, Error> {
+        let key = Arc::new(Keys::read(key_file, &[])?);
+        let client = Arc::new(Client::in_memory());
+        let store =
+            BackupStore { client, url: "memory://".into(), key: Some(key.clone()), retry: None };
+        for (name, content) in objects {
+            let stored =
+                store.client.create(&store.path(&name), key.encrypt_bytes(&name, &content)).await;
+            stored.map_err(|error| Error::Unreachable(error.to_string()))?;
+        }
+        Ok(store)
     }
 
     /// Retries each read for up to `limit` if the store is busy or has responded before. Calls
@@ -220,6 +241,7 @@ impl BackupStore {
         let request = contain(request);
         let request = async {
             let outcome = match self.client.config.is_local() {
+                _ if self.client.is_in_memory => Ok(request.await),
                 true => runtime::local(request).await,
                 false => runtime::remote(request).await,
             };

@@ -6,14 +6,8 @@ use prost::Message;
 use tempfile::TempDir;
 
 use super::{RestoreTarget::*, *};
-use crate::{
-    mvcc::Head,
-    raft::{Formats, decode_entry},
-    state_machine::StateMachine,
-    storage::{Location, Storage},
-};
+use ::store::mvcc::Head;
 use base::{
-    log::{Entry, EntryKind},
     proto::{
         care::{
             BackupCheckpoint, BackupChunk, BackupEntry, BackupPart, HistoryIdentity, Mark,
@@ -24,6 +18,10 @@ use base::{
     },
     types::ClusterId,
 };
+use raft::{Formats, decode_entry};
+use raft_log::{Entry, EntryKind};
+use state_machine::StateMachine;
+use storage::{Location, Storage};
 
 /// A backup in which log entry n is a put that creates revision n + 1 at second n.
 struct Fixture {

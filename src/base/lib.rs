@@ -4,13 +4,10 @@
 pub mod proto;
 pub mod types;
 
-pub mod bbolt;
-pub mod compute;
 pub mod data_dir;
 pub mod dependency;
 pub mod encryption;
 pub mod fs;
-pub mod log;
 pub mod memory;
 pub mod panics;
 pub mod permissions;

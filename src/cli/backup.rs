@@ -8,7 +8,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::{history::reader::Cluster, point_in_time::BackupArgs, target::Target};
-use crate::backup::{History, RestorableRange};
+use backup::{History, RestorableRange};
 use base::{
     proto::{
         care::{BackupStatus, CareStatusRequest, Mark},

@@ -5,16 +5,14 @@ use super::{
     history::reader,
     point_in_time::{Fallback, PointInTime},
 };
-use crate::{
-    backup::{History, Restore, RestorePlan, RestoreTarget},
-    etcd_format::{self, Bump, ClusterSpec, RestoreResult},
-    membership::history,
-    storage::{Storage, off_thread},
-};
+use backup::{History, Restore, RestorePlan, RestoreTarget};
 use base::{
     proto::care::HistoryIdentity,
     tool::failure::{Failure, failed},
 };
+use etcd_format::{Bump, ClusterSpec, RestoreResult};
+use storage::{Storage, off_thread};
+use store::membership::history;
 
 /// What to restore.
 pub(super) struct ClusterRestore {

@@ -45,13 +45,11 @@ pub use services::Tracing;
 pub use url::{Address, ListenUrl, Location, Url};
 pub use warning::Warning;
 
-use crate::{
-    backup::CloudEnv,
-    membership::Labels,
-    node::{CorruptionConfig, TimingPolicy, auto_compaction::Retention},
-    settings::Settings,
-};
+use backup::CloudEnv;
 use base::{network::Proxies, telemetry, tls};
+use member::{CorruptionConfig, TimingPolicy, auto_compaction::Retention};
+use settings::Settings;
+use store::membership::Labels;
 
 /// The validated configuration of a member.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,7 +5,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{Parser, Subcommand};
 
 use super::snapshot::{self, Offline, Output};
-use crate::{etcd_format, grpc::version};
+use api::grpc::version;
 use base::{
     data_dir::DataDir,
     tool::{

@@ -15,11 +15,7 @@ use serde_json::json;
 use tonic::Code;
 
 use super::point_in_time::{PointInTime, parse_point};
-use crate::{
-    audit,
-    backup::{self, ReplayRange, RestoreTarget},
-    state_machine::ApplyResult,
-};
+use backup::{ReplayRange, RestoreTarget};
 use base::{
     kubernetes,
     proto::{
@@ -38,6 +34,7 @@ use base::{
 };
 use diff::{diff_fields, indent};
 use reader::{Cluster, RestoredState, Sources, State, StateResolver};
+use state_machine::ApplyResult;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {

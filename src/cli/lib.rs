@@ -5,6 +5,7 @@ mod audit;
 mod backup;
 mod capacity;
 mod cluster_restore;
+pub mod config;
 mod encryption;
 mod etcdutl;
 mod history;
@@ -27,7 +28,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::CommandFactory;
 use serde_json::Map;
 
-use crate::config::{self, Action, Config};
+use crate::config::{Action, Config};
 use base::{
     telemetry,
     tool::{print, suggestion},

@@ -5,20 +5,17 @@ use std::{path::PathBuf, time::UNIX_EPOCH};
 use clap::Args;
 
 use super::serve::identity::initial_members;
-use crate::{
-    config::{ClusterState, InitialCluster, Url},
-    etcd_format::{ClusterSpec, Origin},
-    key_store::{KeyStore, MasterKeys},
-    membership::ids,
-    raft,
-    storage::{Location, Storage},
-};
+use crate::config::{ClusterState, InitialCluster, Url};
 use base::{
     data_dir::RestoreDir,
     encryption::Keyring,
     tool::failure::{Failure, failed},
     types::{Identity, MemberId},
 };
+use etcd_format::{ClusterSpec, Origin};
+use key_store::{KeyStore, MasterKeys};
+use storage::{Location, Storage};
+use store::membership::ids;
 
 #[derive(Debug, Args)]
 pub(super) struct NewMember {

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use chrono::DateTime;
 use clap::{Args, builder::BoolishValueParser};
 
-use crate::backup::{BackupStore, CloudEnv, History, HistoryFilter, RestoreTarget, StoreConfig};
+use backup::{BackupStore, CloudEnv, History, HistoryFilter, RestoreTarget, StoreConfig};
 use base::{
     proto::{
         care::{Coverage, Mark},

@@ -7,8 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::storage::Storage;
 use base::tool::failure::{Failure, failed};
+use storage::Storage;
 
 const PREFIX: &str = "orrery-decrypted-";
 

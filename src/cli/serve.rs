@@ -34,16 +34,9 @@ use member::{PeerTls, Server, Tls};
 use unlock::Unlocked;
 use watchdog::{Phase, Watchdog};
 
-use crate::{
-    config::{self, Address, Config, ListenUrl, Listeners, Url, Warning},
-    grpc::version::SERVER,
-    key_store::KeyStore,
-    node::{
-        admin,
-        auth::{JwtError, Options as Credentials},
-    },
-    raft::Threads,
-};
+use crate::config::{self, Address, Config, ListenUrl, Listeners, Url, Warning};
+use ::member::admin;
+use api::grpc::version::SERVER;
 use base::{
     data_dir::{DataDir, Token},
     dependency::output::flush_all,
@@ -51,6 +44,9 @@ use base::{
     telemetry::{self, ExportConfig, Exporter},
     tls::{self, CLIENT_PROTOCOLS, ClientTls, ServerTls},
 };
+use key_store::KeyStore;
+use node::auth::{JwtError, Options as Credentials};
+use raft::Threads;
 
 /// The peer listener offers no ALPN protocols. It serves the peer protocol, and HTTP for `/version`
 /// and `/members`.

@@ -12,7 +12,6 @@ use http::{HeaderValue, Request, Response};
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{BoxError, Service, ServiceExt};
 
-use crate::source_client::REAUTH_ERRORS;
 use base::{
     sync::watch,
     tool::{
@@ -20,6 +19,7 @@ use base::{
         failure::{Failure, failed},
     },
 };
+use source_client::REAUTH_ERRORS;
 
 /// Buffers each request so that it can be retried, and therefore does not support streaming
 /// requests.

@@ -14,15 +14,12 @@ use std::{ffi::OsString, fs::File, path::Path, process::ExitCode};
 use clap::{Args, Parser, Subcommand};
 
 use super::progress::Progress;
-use crate::etcd_format;
-use base::{
-    bbolt::Database,
-    tool::{
-        Invocation,
-        failure::{self, Exit, Failure, failed},
-        io_message, parse,
-    },
+use base::tool::{
+    Invocation,
+    failure::{self, Exit, Failure, failed},
+    io_message, parse,
 };
+use etcd_format::bbolt::Database;
 
 /// Save, inspect and restore snapshots in etcd's file format.
 #[derive(Debug, Parser)]
@@ -114,10 +111,10 @@ pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<Stri
     let format = show::Format::parse(&output.write_out)?;
     stat(file)?;
     let hash = etcd_format::hash_kv(&open(file)?, revision).map_err(|error| match error {
-        etcd_format::Error::Mvcc(crate::mvcc::Error::Compacted(_)) => {
+        etcd_format::Error::Mvcc(store::mvcc::Error::Compacted(_)) => {
             failed("mvcc: required revision has been compacted")
         }
-        etcd_format::Error::Mvcc(crate::mvcc::Error::FutureRevision(_)) => {
+        etcd_format::Error::Mvcc(store::mvcc::Error::FutureRevision(_)) => {
             failed("mvcc: required revision is a future revision")
         }
         error => failed(error),

@@ -9,7 +9,7 @@ use serde_json::json;
 use tonic::Code;
 
 use super::history::reader::Cluster;
-use crate::{cli::version, config, raft::PROMOTE_LAG_MAX, storage};
+use crate::{config, version};
 use base::{
     proto::{
         care::MemberCare,
@@ -29,6 +29,7 @@ use base::{
     },
     types::Format,
 };
+use raft::PROMOTE_LAG_MAX;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {

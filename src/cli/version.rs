@@ -5,7 +5,8 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::Parser;
 use serde_json::json;
 
-use crate::{config, grpc, storage};
+use crate::config;
+use api::grpc;
 use base::{
     tool::{Format, Invocation, Output, failure, parse},
     types,

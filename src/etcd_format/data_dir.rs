@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{Error, load, names, replay, scratch_dir, wal};
-use crate::storage::Storage;
-use base::bbolt::Database;
+use crate::bbolt::Database;
+use storage::Storage;
 
 /// Paths of an etcd data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,15 +4,15 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::Error;
-use crate::{
+use base::types::Revision;
+use storage::Snapshot;
+use store::{
     auth, lease,
     mvcc::{
         Head,
         transfer::{VersionIter, etcd_key},
     },
-    storage::Snapshot,
 };
-use base::types::Revision;
 
 /// Returns a digest of the store's keys, leases, users and roles.
 pub fn state_digest(snapshot: &Snapshot) -> Result<u64, Error> {

@@ -4,24 +4,24 @@
 use bytes::Bytes;
 
 use super::{Error, digest::digest, load::row_error, names};
-use crate::{
-    alarm::{Alarm, Alarms},
-    membership::{MemberRow, history, table},
-    mvcc::{
-        Head,
-        transfer::{self, RawVersion},
-    },
-    storage::{
-        Batch, Rows, Storage,
-        tables::{MetaKey, Table},
-    },
-};
 use base::{
     proto::{
         care::{HistoryIdentity, history_identity},
         etcdserverpb::Member,
     },
     types::{ClusterId, LogId, Revision, SubRevision},
+};
+use storage::{
+    Batch, Rows, Storage,
+    tables::{MetaKey, Table},
+};
+use store::{
+    alarm::{Alarm, Alarms},
+    membership::{MemberRow, history, table},
+    mvcc::{
+        Head,
+        transfer::{self, RawVersion},
+    },
 };
 
 /// Tables that belong to the old cluster: its members and migrations.

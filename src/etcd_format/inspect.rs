@@ -6,12 +6,12 @@ use std::collections::{HashMap, HashSet};
 use prost::Message;
 
 use super::{Error, names};
-use crate::mvcc::{HashKv, transfer::parse_etcd_key};
+use crate::bbolt::Database;
 use base::{
-    bbolt::Database,
     proto::mvccpb::KeyValue,
     types::{Revision, SubRevision},
 };
+use store::mvcc::{HashKv, transfer::parse_etcd_key};
 
 /// The result of `etcdutl snapshot status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub fn status(database: &Database, progress: &mut dyn FnMut(u64, u64)) -> Result
 /// # Errors
 /// Fails if the revision is compacted or in the future.
 pub fn hash_kv(database: &Database, revision: i64) -> Result<HashKv, Error> {
-    use crate::mvcc::Error::{Compacted, FutureRevision};
+    use store::mvcc::Error::{Compacted, FutureRevision};
     let (compacted, _) = super::load::compact_revision(database)?;
     let newest =
         last_revision(database)?.into_iter().chain(compacted).fold(Revision::EMPTY_STORE, Ord::max);

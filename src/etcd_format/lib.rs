@@ -21,6 +21,7 @@
 //! size and its first pages are known last. A restored state is at log index 1 of term 0. No log
 //! holds that entry, so a member that joins later receives a snapshot.
 
+pub mod bbolt;
 mod data_dir;
 mod digest;
 mod finalize;
@@ -31,7 +32,7 @@ mod raft_snapshot;
 mod replay;
 mod save;
 mod source_snapshot;
-mod wal;
+pub mod wal;
 
 #[cfg(test)]
 mod tests;
@@ -45,8 +46,7 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::{mvcc, storage};
-use base::bbolt;
+use store::mvcc;
 
 pub use data_dir::{EtcdDataDir, find};
 pub use digest::state_digest;

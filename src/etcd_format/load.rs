@@ -7,7 +7,14 @@ use prost::Message;
 use super::{
     Bump, ClusterSpec, Error, EtcdDataDir, RestoreResult, finalize::finalize, names, replay,
 };
-use crate::{
+use crate::bbolt::Database;
+use base::{
+    proto::{etcddisk, etcdserverpb::AlarmMember, mvccpb::KeyValue},
+    types::{LeaseId, MemberId, Revision},
+};
+use state_machine::StateMachine;
+use storage::{Batch, Location, Storage, tables::Table};
+use store::{
     alarm::{Alarm, Alarms, Kind},
     auth,
     lease::{self, Lease},
@@ -15,13 +22,6 @@ use crate::{
         Head, LiveKeys,
         transfer::{self, RawVersion, parse_etcd_key},
     },
-    state_machine::StateMachine,
-    storage::{Batch, Location, Storage, tables::Table},
-};
-use base::{
-    bbolt::Database,
-    proto::{etcddisk, etcdserverpb::AlarmMember, mvccpb::KeyValue},
-    types::{LeaseId, MemberId, Revision},
 };
 
 /// Bytes of rows per write batch.

@@ -23,8 +23,8 @@ use super::{
     replay::NORMAL,
     save::STRICT_VERSION,
 };
+use crate::bbolt::Database;
 use base::{
-    bbolt::Database,
     proto::{
         etcddisk::{Metadata, conf_change::Type},
         etcdserverpb::Member,

@@ -5,7 +5,6 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::Error;
-use crate::state_machine::{self, Payload, Rejection, StateMachine};
 use base::{
     proto::{
         command::{Command, command::Operation},
@@ -17,6 +16,7 @@ use base::{
     },
     types::LogId,
 };
+use state_machine::{Payload, Rejection, StateMachine};
 
 /// Minimum lease TTL at etcd's default election timeout. etcd raises shorter TTLs at apply time
 /// according to its flags, which the WAL does not record.

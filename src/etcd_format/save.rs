@@ -10,7 +10,16 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::{Error, names};
-use crate::{
+use crate::bbolt::Writer;
+use base::{
+    proto::{etcddisk, etcdserverpb::Member},
+    types::{SubRevision, Version},
+};
+use storage::{
+    Rows, Snapshot,
+    tables::{MetaKey, Table},
+};
+use store::{
     alarm::Alarms,
     lease,
     membership::{MemberRow, Members, Versions, table},
@@ -18,15 +27,6 @@ use crate::{
         Head,
         transfer::{VersionIter, etcd_key},
     },
-    storage::{
-        Rows, Snapshot,
-        tables::{MetaKey, Table},
-    },
-};
-use base::{
-    bbolt::Writer,
-    proto::{etcddisk, etcdserverpb::Member},
-    types::{SubRevision, Version},
 };
 
 /// The rows of a small bucket.

@@ -14,15 +14,8 @@ use prost::Message;
 pub use overlap::Overlap;
 
 use super::{Error, load, names};
-use crate::{
-    mvcc::{
-        LiveKeys,
-        transfer::{RawVersion, parse_etcd_key},
-    },
-    storage::Snapshot,
-};
+use crate::bbolt::Database;
 use base::{
-    bbolt::Database,
     fs::ReadAt,
     proto::{
         connect::{CopiedRow, CopyPart, MirroredLease, MirroredUsers},
@@ -30,6 +23,11 @@ use base::{
         mvccpb::KeyValue,
     },
     types::Revision,
+};
+use storage::Snapshot;
+use store::mvcc::{
+    LiveKeys,
+    transfer::{RawVersion, parse_etcd_key},
 };
 
 /// Target size of a part, which may be exceeded by one row.

@@ -14,19 +14,8 @@ use prost::Message;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{
-    alarm::{Alarm, Alarms, Kind},
-    lease,
-    membership::{self, Members},
-    mvcc::{View, compaction},
-    state_machine::{Entry, Payload, StateMachine},
-    storage::{
-        Location, Rows, Snapshot, Storage,
-        tables::{MetaKey, Table},
-    },
-};
+use crate::bbolt::{Database, Writer};
 use base::{
-    bbolt::{Database, Writer},
     proto::{
         authpb::{Role, User},
         command::{ClusterVersionSet, Command, command::Operation},
@@ -36,6 +25,17 @@ use base::{
         },
     },
     types::{ClusterId, LeaseId, LogId, MemberId, Revision},
+};
+use state_machine::{Entry, Payload, StateMachine};
+use storage::{
+    Location, Rows, Snapshot, Storage,
+    tables::{MetaKey, Table},
+};
+use store::{
+    alarm::{Alarm, Alarms, Kind},
+    lease,
+    membership::{self, Members},
+    mvcc::{View, compaction},
 };
 
 fn put(key: &str, value: &str, lease: i64) -> Operation {

@@ -23,11 +23,11 @@ const SECTOR_BYTES: u64 = 512;
 
 /// The contents of a WAL after a given index.
 #[derive(Debug, Default)]
-pub(super) struct Wal {
+pub struct Wal {
     /// Consecutive entries, starting right after that index.
-    pub(super) entries: Vec<Entry>,
+    pub entries: Vec<Entry>,
     /// The last entry known to be committed.
-    pub(super) commit: u64,
+    pub commit: u64,
     /// The highest term that the member has seen.
     pub(super) term: u64,
     /// Indexes of the WAL's snapshot records.
@@ -48,7 +48,7 @@ mod kind {
 }
 
 /// Reads the WAL in `dir`, keeping the entries after index `after`.
-pub(super) fn read(dir: &Path, after: u64) -> Result<Wal, Error> {
+pub fn read(dir: &Path, after: u64) -> Result<Wal, Error> {
     let files = list_files(dir)?;
     let gap = |reason: String| Error::Gap { path: dir.to_owned(), reason };
     // Skip the files before the one that holds entry `after`. Read that file even if the entry is

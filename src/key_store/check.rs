@@ -3,7 +3,7 @@
 use tracing::{info, warn};
 
 use super::{Error, KeyList, KeyStore, MasterKey, StoredKey, file};
-use crate::storage::off_thread;
+use storage::off_thread;
 
 /// The result of a successful check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -31,13 +31,13 @@ pub use file::{KeyList, StoredKey, has_plaintext};
 pub use master::{CurrentKey, MasterKey, MasterKeys, Source};
 pub use weak::describe_file as describe_weak_file;
 
-use crate::storage::{self, off_thread};
 use base::{
     data_dir::{KEYS_FILE, state_dir},
     encryption::{DataKey, KeyId, Keyring, disable_core_dumps},
     proto::mark::now_ms,
     sync::watch,
 };
+use storage::off_thread;
 
 /// Why keys are unavailable. None of these means that data is corrupt.
 #[derive(Debug, thiserror::Error)]

@@ -18,40 +18,42 @@ use futures::{
 };
 use prost::Message;
 
-pub use super::{
+pub use crate::{
     admin_rpc::{JoinPolicy, KeyFile, Options},
     membership::{auto_bootstrap, join::request_join},
 };
 pub use overview::{KeyspaceStats, Overview};
 
-use super::{
-    Auditor, Error, Freshness,
+use crate::{
     admin_rpc::{AdminContext, AdminRpcError, AdminService},
     backup::{Backup, CHECK_TIMEOUT},
     clock::ClusterClock,
-    encryption::Encryption,
     integrity::Integrity,
     membership::join::JoinCoordinator,
-    quota::Quota,
     status::StatusHandle,
 };
-use crate::{backup::BackupStore, membership::history, migration, storage::off_thread};
+use backup::BackupStore;
 use base::{
     dependency,
-    proto::care::{
-        AdminPeerReply, AdminPeerRequest, CareStatusRequest, HistoryRequest, HistoryResponse,
-        JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest, SetMembersRequest,
-        SetMembersResponse, admin_peer_request::Query,
+    proto::{
+        care::{
+            AdminPeerReply, AdminPeerRequest, CareStatusRequest, HistoryRequest, HistoryResponse,
+            JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest,
+            SetMembersRequest, SetMembersResponse, admin_peer_request::Query,
+        },
+        mvccpb::KeyValue,
     },
-    proto::mvccpb::KeyValue,
     types::{MemberId, Revision},
 };
+use node::{Auditor, Error, Freshness, encryption::Encryption, quota::Quota};
+use storage::off_thread;
+use store::{membership::history, migration};
 
 /// The admin subsystems of a member.
 pub struct Admin {
     ctx: Arc<AdminContext>,
-    pub(crate) clock: ClusterClock,
-    pub(crate) integrity: Integrity,
+    pub clock: ClusterClock,
+    pub integrity: Integrity,
     backup: Backup,
     joins: JoinCoordinator,
     stats: overview::StatsCollector,
@@ -200,9 +202,8 @@ impl Admin {
         let compact_revision = view.keys().compact_rev().map_or(0, Revision::get);
         let before = Revision::from_wire(req.before);
         let kvs = off_thread(move || {
-            let with_record = |kv: KeyValue| {
-                Ok((crate::audit::origin(view.keys().snapshot(), kv.mod_revision)?, kv))
-            };
+            let with_record =
+                |kv: KeyValue| Ok((::audit::origin(view.keys().snapshot(), kv.mod_revision)?, kv));
             let kvs = view.keys().versions(&req.key, before)?;
             kvs.into_iter().map(with_record).collect::<Result<Vec<_>, Error>>()
         });

@@ -17,20 +17,17 @@ use futures::future::{BoxFuture, join_all};
 pub use key_file::KeyFile;
 pub use options::{JoinPolicy, Options};
 
-use super::{
-    Error, ExitReason, Proposer, Reader, peer_rpc::request, version::format_upgrade::FormatUpgrader,
-};
-use crate::{
-    membership::{Labels, Members},
-    raft::{Formats, Raft},
-    settings::Settings,
-    storage::Storage,
-};
+use crate::ExitReason;
 use base::{
     proto::care::{AdminPeerReply, AdminPeerRequest, MemberCare, admin_peer_request::Query},
     sync::watch,
     types::{Format, Identity, MemberId},
 };
+use node::{Error, Proposer, Reader, peer_rpc::request, version::format_upgrade::FormatUpgrader};
+use raft::{Formats, Raft};
+use settings::Settings;
+use storage::Storage;
+use store::membership::{Labels, Members};
 
 /// Timeout for peer requests that are served from memory.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(1);

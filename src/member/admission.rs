@@ -19,14 +19,13 @@ pub use requests::Admissible;
 
 use std::sync::OnceLock;
 
-use crate::{
-    node::{
-        AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer,
-        PresentedCredentials, Quota, RateLimiter, Reader, RequestRouter, RequiredRole,
-    },
-    state_machine::{Authorizer, AuthzError, Rejection, View},
-};
 use base::{proto::etcdserverpb::WatchCreateRequest, types::KeyRange};
+use migration::RequestRouter;
+use node::{
+    AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer,
+    PresentedCredentials, Quota, RateLimiter, Reader, RequiredRole,
+};
+use state_machine::{Authorizer, AuthzError, Rejection, View};
 
 /// Runs the admission steps. Cheap to clone.
 #[derive(Clone)]

@@ -8,13 +8,12 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use self::samples::Samples;
-use crate::{
-    membership::history,
-    node::{Error, Freshness, Node, leadership::leader_ticker},
-    state_machine::Rejection,
-    storage::off_thread,
-};
+use crate::Node;
 use base::proto::{capacity::CompactionRetention, etcdserverpb::CompactionRequest};
+use node::{Error, Freshness, leadership::leader_ticker};
+use state_machine::Rejection;
+use storage::off_thread;
+use store::membership::history;
 
 /// The amount of history to retain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

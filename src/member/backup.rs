@@ -19,13 +19,11 @@ use tracing::{info, warn};
 
 pub(crate) use status::CHECK_TIMEOUT;
 
-use super::{admin_rpc::AdminContext, clock::ClusterClock, integrity::Integrity};
-use crate::{
-    backup::{self, BackupStore, BackupTimeline, Error, ObjectName, TimelineEnd},
-    membership::Role,
-    storage::Snapshot,
-};
+use crate::{admin_rpc::AdminContext, clock::ClusterClock, integrity::Integrity};
+use backup::{BackupStore, BackupTimeline, Error, ObjectName, TimelineEnd};
 use base::{panics::contain, proto::care::Mark, sync::watch, telemetry::METRICS};
+use storage::Snapshot;
+use store::membership::Role;
 
 /// Interval between log chunks while entries are being applied.
 const TICK: Duration = Duration::from_millis(250);

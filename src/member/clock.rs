@@ -12,11 +12,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::admin_rpc::{AdminContext, AdminRpcError, RPC_TIMEOUT};
-use crate::{
-    membership::Role,
-    node::{Error, Freshness},
-};
+use crate::admin_rpc::{AdminContext, AdminRpcError, RPC_TIMEOUT};
 use base::{
     proto::{
         care::{
@@ -28,6 +24,8 @@ use base::{
     sync::watch,
     types::MemberId,
 };
+use node::{Error, Freshness};
+use store::membership::Role;
 
 /// Maximum skew at which two clocks agree. etcd warns at the same threshold.
 const DRIFT_MAX_MS: i64 = 1000;
@@ -40,7 +38,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Checks the local clock against the voters', and resolves points in time. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct ClusterClock {
+pub struct ClusterClock {
     ctx: Arc<AdminContext>,
     /// Whether other members' clocks disagree with the local clock and no quorum confirms it.
     pub(super) drifts: watch::Sender<bool>,
@@ -119,7 +117,7 @@ impl ClusterClock {
     ///
     /// # Errors
     /// Fails if no leader responds.
-    pub(crate) async fn resolve(&self, req: ResolveRequest) -> Result<Coverage, Error> {
+    pub async fn resolve(&self, req: ResolveRequest) -> Result<Coverage, Error> {
         let ctx = &self.ctx;
         ctx.reader.wait_fresh(Freshness::Linearizable, None).await?;
         let leader = (*ctx.raft.leader().borrow()).ok_or(Error::Timeout)?;

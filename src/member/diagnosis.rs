@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::{Freshness, Node, Role};
+use crate::Node;
 use base::proto::{
     connect::{ClustersListRequest, migration_request::Action},
     diagnosis::{Depth, DiagnoseResponse, PrefixQuotaUse},
     throughput::ThroughputResponse,
 };
+use node::{Freshness, Role};
 
 /// Time for the parts that ask other members.
 const TIMEOUT: Duration = Duration::from_millis(1400);

@@ -6,12 +6,12 @@ mod scrub;
 
 use std::sync::Arc;
 
-use super::admin_rpc::AdminContext;
+use crate::admin_rpc::AdminContext;
 use base::sync::watch;
 
 /// Tracks whether this member's data is corrupt or has diverged. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Integrity {
+pub struct Integrity {
     ctx: Arc<AdminContext>,
     corruption: watch::Sender<Option<scrub::Corruption>>,
     /// Describes how the local keys differ from the voter majority's, if they do.

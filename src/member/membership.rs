@@ -14,18 +14,7 @@ pub(crate) mod reconcile;
 
 use std::time::{Duration, SystemTime};
 
-use crate::{
-    membership::{self, Members, Role},
-    node::{
-        Error, ExitReason,
-        peer_rpc::leader_client::LeaderClient,
-        proposal::Proposer,
-        read::{Freshness, Reader},
-    },
-    raft::Raft,
-    settings::Settings,
-    state_machine::{Rejection, Reply},
-};
+use crate::ExitReason;
 use base::{
     network::PeerUrl,
     proto::{
@@ -37,6 +26,16 @@ use base::{
     telemetry::METRICS,
     types::{Identity, MemberId},
 };
+use node::{
+    Error,
+    peer_rpc::leader_client::LeaderClient,
+    proposal::Proposer,
+    read::{Freshness, Reader},
+};
+use raft::Raft;
+use settings::Settings;
+use state_machine::{Rejection, Reply};
+use store::membership::{self, Members, Role};
 
 /// Reads and changes the membership list. Cheap to clone.
 #[derive(Clone)]

@@ -5,12 +5,11 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::{
-    node::Options,
-    raft::Raft,
-    storage::{MemoryBudget, Storage, off_thread},
-};
-use base::{log::LogReader, memory, telemetry::METRICS};
+use crate::Options;
+use base::{memory, telemetry::METRICS};
+use raft::Raft;
+use raft_log::LogReader;
+use storage::{MemoryBudget, Storage, off_thread};
 
 /// Time between adjustments while entries are applied.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -3,20 +3,18 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use crate::{
-    membership::Labels,
-    node::{
-        admin, auth, election::timing::TimingPolicy, integrity::corruption::CorruptionConfig,
-        membership::peer_address::AdvertisedUrls,
-    },
-    raft::{Formats, Workers},
-    settings::Settings,
+    admin, election::timing::TimingPolicy, integrity::corruption::CorruptionConfig,
+    membership::peer_address::AdvertisedUrls,
 };
 use base::{
-    log,
     network::{Network, PeerUrl, Tls},
     proto::{command::ForceNewCluster, etcdserverpb::Member},
     types::Identity,
 };
+use node::auth;
+use raft::{Formats, Workers};
+use settings::Settings;
+use store::membership::Labels;
 
 /// The configuration and dependencies needed to start a member.
 pub struct Options {
@@ -42,8 +40,8 @@ pub struct Options {
     pub credentials: auth::Options,
     pub admin: admin::Options,
     /// Location and I/O options of the Raft log.
-    pub log: log::Options,
-    pub files: Arc<dyn log::FileSystem>,
+    pub log: raft_log::Options,
+    pub files: Arc<dyn raft_log::FileSystem>,
     /// `None` keeps the state in memory, for tests.
     pub state_dir: Option<PathBuf>,
     pub workers: Workers,

@@ -15,14 +15,8 @@ use std::{
 use futures::future::join_all;
 use tracing::info;
 
-use crate::{
-    backup::{self, BackupStore, History, HistoryFilter},
-    membership::{Members, Role, history},
-    mvcc::Head,
-    node::{Error, ExitReason, Options, peer_rpc::request},
-    raft::{self, PeerError, Raft, StartError},
-    storage::Storage,
-};
+use crate::{ExitReason, Options};
+use backup::{BackupStore, History, HistoryFilter};
 use base::{
     proto::{
         command::ForceNewCluster,
@@ -32,6 +26,14 @@ use base::{
     },
     sync::watch,
     types::{ClusterId, LogId, MemberId},
+};
+use node::RecoveryError;
+use node::{Error, peer_rpc::request};
+use raft::{PeerError, Raft, StartError};
+use storage::Storage;
+use store::{
+    membership::{Members, Role, history},
+    mvcc::Head,
 };
 
 /// Amount added to the survivor's revision, to exceed any revision that clients of the lost
@@ -44,30 +46,6 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for listing the backup.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The reason a forced recovery was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RecoveryError {
-    #[error("member {0} is the leader: there is nothing to recover")]
-    HasLeader(String),
-    #[error(
-        "a majority of voters is reachable ({0}): there is nothing to recover; if there is no \
-         leader because the write region is lost, `orrery region failover --to REGION --force` \
-         elects one elsewhere"
-    )]
-    HasQuorum(String),
-    #[error("member {0} has a more recent log: recover from that member")]
-    Behind(String),
-    #[error("cannot recover: only witnesses are left, which hold no keys")]
-    NoKeys,
-    #[error(
-        "member {0} runs with --role=read, and the only member of a cluster must vote: start it \
-         with --role=voter first"
-    )]
-    ReadReplica(String),
-    #[error("revision {0} is too large to bump")]
-    RevisionTooLarge(i64),
-}
 
 /// Recovers a cluster that has lost a majority of its members. Cheap to clone.
 #[derive(Clone)]

@@ -7,15 +7,9 @@
 use std::time::Duration;
 
 use crate::{
-    node::{
-        Admission, Error, Labels, PresentedCredentials, RequiredRole,
-        election::{placement::Placement, timing::wire_timing},
-        membership::Membership,
-        peer_rpc::request,
-        read::Freshness,
-        uncancelled,
-    },
-    state_machine,
+    Admission,
+    election::{placement::Placement, timing::wire_timing},
+    membership::Membership,
 };
 use base::{
     proto::{
@@ -24,14 +18,19 @@ use base::{
             Campaign, FollowerStatus, MemberHealth, MemberHealthReply, RegionLead,
             region_lead_reply::Outcome,
         },
+        region as wire,
         region::{
-            self as wire, Force, RegionMember, RegionsConfigureRequest, RegionsFailoverRequest,
+            Force, RegionMember, RegionsConfigureRequest, RegionsFailoverRequest,
             RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
             RegionsShowResponse, RegionsTiming,
         },
     },
     region::{Failback, RegionPolicy, Rejection, sort_by_priority},
     types::MemberId,
+};
+use node::{
+    Error, Labels, PresentedCredentials, RequiredRole, peer_rpc::request, read::Freshness,
+    uncancelled,
 };
 
 /// Maximum attempts at a change that conflicts with concurrent policy changes.

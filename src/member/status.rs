@@ -2,16 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{
-    alarm::Alarms,
-    membership::{Labels, Members, Role, Versions},
-    node::{Options, health::HealthMonitor},
-    raft::{Leadership, Raft, TermIndex, is_restored},
-    storage::{Sizes, Storage},
-};
+use crate::Options;
 use base::{
     sync::watch,
     types::{ClusterId, Identity, MemberId, Timing},
+};
+use node::health::HealthMonitor;
+use raft::{Leadership, Raft, TermIndex, is_restored};
+use storage::{Sizes, Storage};
+use store::{
+    alarm::Alarms,
+    membership::{Labels, Members, Role, Versions},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,12 +14,6 @@ use super::{
     supervisor::{MigrationSupervisor, SourceMonitor},
     sync::SyncTask,
 };
-use crate::{
-    migration::{Connections, Rejection},
-    node::Freshness,
-    source_client::{Link, SourceClient},
-    state_machine::command_info,
-};
 use base::{
     panics::contain,
     proto::{
@@ -34,6 +28,10 @@ use base::{
     },
     rate_limit::is_valid_name,
 };
+use node::Freshness;
+use source_client::{Link, SourceClient};
+use state_machine::command_info;
+use store::migration::{Connections, Rejection};
 
 /// Time for which writes are sampled before the first report.
 const FIRST_SAMPLE: Duration = Duration::from_secs(1);

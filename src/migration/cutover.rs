@@ -50,12 +50,13 @@ use super::{
     error::MigrationError,
     sync::{SyncTask, compare::Verdict},
 };
-use crate::{node::Freshness, source_client::Link};
 use base::proto::{
     command::command::Operation,
     connect::{Stage, StageSet},
     peer::Forwarded,
 };
+use node::Freshness;
+use source_client::Link;
 
 /// Maximum time for which writes are paused. Well below their request timeout.
 const FENCE_MAX: Duration = Duration::from_secs(4);

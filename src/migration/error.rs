@@ -2,9 +2,9 @@
 
 use std::{io, time::Duration};
 
-use crate::{
-    etcd_format, migration, mvcc, node::Error, source_client, state_machine::Rejection, storage,
-};
+use node::Error;
+use state_machine::Rejection;
+use store::{migration, mvcc};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MigrationError {

@@ -33,27 +33,11 @@ use tokio::{
     time::Instant,
 };
 
-pub(crate) use rebuild::RebuildConfig;
+pub use rebuild::RebuildConfig;
 pub use router::RequestRouter;
-pub(crate) use router::RouterDeps;
+pub use router::RouterDeps;
 
 use self::supervisor::MigrationSupervisor;
-use crate::{
-    membership::Members,
-    migration::Connections,
-    node::{
-        Error,
-        peer_rpc::leader_client::{LeaderClient, LeaderError, LeaderRetry},
-        proposal::Proposer,
-        quota::Quota,
-        read::Reader,
-        snapshot::SnapshotExporter,
-        version::format_upgrade::FormatUpgrader,
-    },
-    raft::Raft,
-    settings::Settings,
-    watch::WatchHub,
-};
 use base::{
     proto::{
         connect::{ClustersResponse, MigrationRequest, migration_request::Action},
@@ -62,6 +46,19 @@ use base::{
     sync::watch,
     types::Identity,
 };
+use node::{
+    Error,
+    peer_rpc::leader_client::{LeaderClient, LeaderError, LeaderRetry},
+    proposal::Proposer,
+    quota::Quota,
+    read::Reader,
+    snapshot::SnapshotExporter,
+    version::format_upgrade::FormatUpgrader,
+};
+use raft::Raft;
+use settings::Settings;
+use store::{membership::Members, migration::Connections};
+use watch_hub::WatchHub;
 
 /// Long enough for a cutover of a large store, including its comparisons.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -73,42 +70,42 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(7);
 const REQUESTS_MAX: usize = 64;
 
 /// Dependencies of the migration tasks.
-pub(crate) struct MigrationDeps {
-    pub(crate) identity: Identity,
+pub struct MigrationDeps {
+    pub identity: Identity,
     /// Uniquely identifies this process.
-    pub(crate) run_id: u64,
-    pub(crate) settings: Settings,
+    pub run_id: u64,
+    pub settings: Settings,
     /// Directory for downloaded snapshots; `None` if the state is in memory.
-    pub(crate) dir: Option<PathBuf>,
-    pub(crate) rebuild: Option<RebuildConfig>,
+    pub dir: Option<PathBuf>,
+    pub rebuild: Option<RebuildConfig>,
     /// This member's `--auto-compaction-retention`.
-    pub(crate) retention: base::proto::capacity::CompactionRetention,
-    pub(crate) exporter: SnapshotExporter,
-    pub(crate) raft: Raft,
-    pub(crate) proposer: Proposer,
-    pub(crate) reader: Reader,
-    pub(crate) hub: WatchHub,
-    pub(crate) quota: Quota,
-    pub(crate) formats: FormatUpgrader,
-    pub(crate) router: RequestRouter,
-    pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) connections: watch::Receiver<Arc<Connections>>,
+    pub retention: base::proto::capacity::CompactionRetention,
+    pub exporter: SnapshotExporter,
+    pub raft: Raft,
+    pub proposer: Proposer,
+    pub reader: Reader,
+    pub hub: WatchHub,
+    pub quota: Quota,
+    pub formats: FormatUpgrader,
+    pub router: RequestRouter,
+    pub members: watch::Receiver<Arc<Members>>,
+    pub connections: watch::Receiver<Arc<Connections>>,
 }
 
 /// Forwards migration admin requests to the leader. Cheap to clone.
 #[derive(Clone)]
 pub struct Migrations {
-    pub(crate) raft: Raft,
-    pub(crate) leader: LeaderClient,
+    pub raft: Raft,
+    pub leader: LeaderClient,
 }
 
 /// Queues migration requests from peers. Holds only a channel, because the components that handle
 /// the requests own this sender and would otherwise form a cycle.
 #[derive(Clone)]
-pub(crate) struct MigrationSender(mpsc::Sender<QueuedRequest>);
+pub struct MigrationSender(mpsc::Sender<QueuedRequest>);
 
 /// Receiving end of a [`MigrationSender`].
-pub(crate) struct MigrationReceiver(mpsc::Receiver<QueuedRequest>);
+pub struct MigrationReceiver(mpsc::Receiver<QueuedRequest>);
 
 type QueuedRequest = (Request, oneshot::Sender<Reply>);
 
@@ -132,12 +129,12 @@ impl Migrations {
 }
 
 impl MigrationSender {
-    pub(crate) fn new() -> (MigrationSender, MigrationReceiver) {
+    pub fn new() -> (MigrationSender, MigrationReceiver) {
         let (tx, rx) = mpsc::channel(REQUESTS_MAX);
         (MigrationSender(tx), MigrationReceiver(rx))
     }
 
-    pub(crate) async fn call(&self, request: Request) -> Reply {
+    pub async fn call(&self, request: Request) -> Reply {
         let (tx, rx) = oneshot::channel();
         // On failure the reply sender is dropped, which is handled below.
         let _ = self.0.send((request, tx)).await;
@@ -147,7 +144,7 @@ impl MigrationSender {
 
 /// Runs the migration tasks while this member is the leader, and handles queued requests. An admin
 /// request runs to completion even if its caller disconnects.
-pub(crate) async fn run(deps: MigrationDeps, MigrationReceiver(mut rx): MigrationReceiver) {
+pub async fn run(deps: MigrationDeps, MigrationReceiver(mut rx): MigrationReceiver) {
     let supervisor = MigrationSupervisor::new(deps);
     let serve = async {
         let mut handlers = FuturesUnordered::new();

@@ -16,19 +16,16 @@ use super::{
     error::MigrationError,
     sync::{SyncTask, compare::Verdict},
 };
-use crate::{
-    migration::prefix::bounds,
-    mvcc,
-    node::{Caller, Error, Freshness},
-    source_client::Link,
-    state_machine::{COMPACTION_KEY, Rejection},
-    storage::off_thread,
-};
 use base::proto::{
     command::command::Operation,
     etcdserverpb::{CompactionRequest, PutRequest, RangeRequest, RangeResponse},
     mvccpb::KeyValue,
 };
+use node::{Caller, Error, Freshness};
+use source_client::Link;
+use state_machine::{COMPACTION_KEY, Rejection};
+use storage::off_thread;
+use store::{migration::prefix::bounds, mvcc};
 
 /// Interval between polls of the source.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -23,8 +23,8 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::sync::SyncTask;
-use crate::node::admin_rpc::Options;
 use base::types::MemberId;
+use key_store::KeyStore;
 
 /// Time for which a divergence must persist. A spurious mismatch is rechecked within it.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -43,7 +43,7 @@ const MEMORY_DIR: &str = "/dev/shm";
 const OUTPUT_BYTES: u64 = 500;
 
 /// Rebuild configuration from the member's flags.
-pub(crate) struct RebuildConfig {
+pub struct RebuildConfig {
     binary: PathBuf,
     /// Directory for the temporary snapshot. It exists only during a rebuild.
     dir: PathBuf,
@@ -51,13 +51,18 @@ pub(crate) struct RebuildConfig {
 
 impl RebuildConfig {
     /// Returns `None` if no binary is configured.
-    pub(crate) fn new(options: &Options, member: MemberId) -> Option<RebuildConfig> {
-        let dir = match options.keys.as_ref().and_then(|keys| keys.keyring().active()) {
+    pub fn new(
+        binary: Option<&Path>,
+        scratch: Option<&Path>,
+        keys: Option<&KeyStore>,
+        member: MemberId,
+    ) -> Option<RebuildConfig> {
+        let dir = match keys.and_then(|keys| keys.keyring().active()) {
             // The binary needs plaintext, which must not reach the disk.
             Some(_) => Path::new(MEMORY_DIR).join(format!("orrery-rebuild-{member}")),
-            None => options.scratch.as_ref()?.join("rebuild"),
+            None => scratch?.join("rebuild"),
         };
-        Some(RebuildConfig { binary: options.rebuild_source_with.clone()?, dir })
+        Some(RebuildConfig { binary: binary?.to_owned(), dir })
     }
 }
 

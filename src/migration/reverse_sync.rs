@@ -19,12 +19,6 @@ use super::{
     error::MigrationError,
     sync::{SyncTask, leases},
 };
-use crate::{
-    node::Freshness,
-    source_client::{self, Link},
-    state_machine::View,
-    storage::{no_yield_if, off_thread},
-};
 use base::{
     proto::{
         connect::Stage,
@@ -32,6 +26,10 @@ use base::{
     },
     types::{LeaseId, Revision},
 };
+use node::Freshness;
+use source_client::Link;
+use state_machine::View;
+use storage::{no_yield_if, off_thread};
 
 /// Time for which revisions are batched into a round, unless it fills sooner. A round's fixed cost
 /// on the source, an fsync per member, equals that of about 10 revisions.

@@ -16,19 +16,6 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use crate::{
-    migration::{Connections, Rejection as StandbyError},
-    node::{
-        Error,
-        auth::Authenticator,
-        lease::Leases,
-        proposal::Proposer,
-        read::{Freshness, Reader},
-    },
-    raft::Raft,
-    source_client::{self, Link, SourceClient},
-    state_machine::Rejection,
-};
 use base::{
     proto::{
         connect::{self, Stage},
@@ -36,6 +23,17 @@ use base::{
     },
     sync::watch,
 };
+use node::{
+    Error,
+    auth::Authenticator,
+    lease::Leases,
+    proposal::Proposer,
+    read::{Freshness, Reader},
+};
+use raft::Raft;
+use source_client::{Link, SourceClient};
+use state_machine::Rejection;
+use store::migration::{Connections, Rejection as StandbyError};
 
 /// Maximum concurrent requests that a member forwards to the source. Further requests wait.
 const INFLIGHT_MAX: u32 = 4096;
@@ -72,14 +70,14 @@ struct Inner {
 }
 
 /// Dependencies of [`RequestRouter`].
-pub(crate) struct RouterDeps {
-    pub(crate) raft: Raft,
-    pub(crate) proposer: Proposer,
-    pub(crate) reader: Reader,
-    pub(crate) leases: Leases,
-    pub(crate) auth: Authenticator,
-    pub(crate) connections: watch::Receiver<Arc<Connections>>,
-    pub(crate) timeout: Duration,
+pub struct RouterDeps {
+    pub raft: Raft,
+    pub proposer: Proposer,
+    pub reader: Reader,
+    pub leases: Leases,
+    pub auth: Authenticator,
+    pub connections: watch::Receiver<Arc<Connections>>,
+    pub timeout: Duration,
 }
 
 enum Route {
@@ -98,7 +96,7 @@ struct ForwardPermit {
 
 impl RequestRouter {
     /// Returns the router and the task that batches revision queries for reads.
-    pub(crate) fn new(deps: RouterDeps) -> (Self, impl Future<Output = ()> + Send + 'static) {
+    pub fn new(deps: RouterDeps) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (reads_tx, rx) = mpsc::channel(reads::QUEUE_MAX);
         let inflight = Arc::new(RwLock::with_max_readers((), INFLIGHT_MAX));
         let (source, revisions, renewed, forwarded_at, source_rev) = Default::default();

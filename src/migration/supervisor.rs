@@ -20,7 +20,6 @@ use super::{
     },
     sync::{SyncTask, pace},
 };
-use crate::source_client::{self, SourceClient};
 use base::{
     panics::contain,
     proto::{
@@ -30,6 +29,7 @@ use base::{
     sync::watch,
     telemetry::METRICS,
 };
+use source_client::SourceClient;
 
 /// Interval between probes of a source cluster.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);

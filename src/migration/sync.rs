@@ -21,13 +21,6 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{MigrationDeps, error::MigrationError, monitor::direct_renewals::RenewalTracker};
-use crate::{
-    auth,
-    migration::Rejection as StandbyError,
-    node::{Error, Freshness},
-    source_client::{Link, SourceClient},
-    state_machine::{Rejection, View},
-};
 use base::{
     panics::contain,
     proto::{
@@ -38,6 +31,10 @@ use base::{
     types::Revision,
 };
 use limits::ObservedLimits;
+use node::{Error, Freshness};
+use source_client::{Link, SourceClient};
+use state_machine::{Rejection, View};
+use store::{auth, migration::Rejection as StandbyError};
 
 type Result<T, E = MigrationError> = std::result::Result<T, E>;
 

@@ -22,12 +22,8 @@ use tracing::warn;
 
 pub use self::open_watches::AuditedWatch;
 use self::open_watches::OpenWatches;
-use super::{Client, Reader, compaction::Compactions};
-use crate::{
-    audit::{self, chain::Destination},
-    membership::Members,
-    storage::Storage,
-};
+use crate::{Client, Reader, compaction::Compactions};
+use audit::chain::Destination;
 use base::{
     proto::{
         audit::{AuditStatus, Origin},
@@ -37,6 +33,8 @@ use base::{
     telemetry::METRICS,
     types::{KeyRange, MemberId},
 };
+use storage::Storage;
+use store::membership::Members;
 
 /// Events that may wait for the writer: over 30,000 per second.
 const QUEUE_MAX: usize = 8192;
@@ -93,18 +91,18 @@ struct QueuedEvent {
 }
 
 /// Dependencies of [`Auditor`].
-pub(crate) struct AuditDeps {
-    pub(crate) member: MemberId,
-    pub(crate) destination: Option<Destination>,
-    pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) storage: Storage,
-    pub(crate) reader: Reader,
-    pub(crate) compactions: Compactions,
+pub struct AuditDeps {
+    pub member: MemberId,
+    pub destination: Option<Destination>,
+    pub members: watch::Receiver<Arc<Members>>,
+    pub storage: Storage,
+    pub reader: Reader,
+    pub compactions: Compactions,
 }
 
 impl Auditor {
     /// Returns the handle, and the task that writes the log.
-    pub(crate) fn new(deps: AuditDeps) -> (Auditor, BoxFuture<'static, ()>) {
+    pub fn new(deps: AuditDeps) -> (Auditor, BoxFuture<'static, ()>) {
         let (queue, events) = mpsc::channel(QUEUE_MAX);
         let directory = deps.destination.as_ref().map(|to| to.dir.display().to_string());
         if directory.is_some() {
@@ -136,12 +134,12 @@ impl Auditor {
     }
 
     /// Returns whether reads of `range` are logged.
-    pub(super) fn covers(&self, range: &KeyRange) -> bool {
+    pub fn covers(&self, range: &KeyRange) -> bool {
         let prefixes = &self.0.members.borrow().audit.read_prefixes;
         prefixes.iter().any(|prefix| range.overlaps_prefix(prefix))
     }
 
-    pub(super) fn origin(&self, client: &Client, user: &str) -> Origin {
+    pub fn origin(&self, client: &Client, user: &str) -> Origin {
         client.origin(user, self.0.member)
     }
 
@@ -160,7 +158,7 @@ impl Auditor {
     }
 
     /// Writes the remaining lines, and ends the log. Gives up on a hung directory.
-    pub(crate) async fn close(&self) {
+    pub async fn close(&self) {
         if self.0.queue.is_some() {
             self.0.closing.cancel();
             if timeout(CLOSE_TIMEOUT, self.0.closed.cancelled()).await.is_err() {
@@ -169,7 +167,7 @@ impl Auditor {
         }
     }
 
-    pub(super) fn status(&self) -> AuditStatus {
+    pub fn status(&self) -> AuditStatus {
         let sequence = audit::position(&self.0.storage.snapshot()).unwrap_or_default().sequence;
         let config = Some(self.0.members.borrow().audit.clone());
         let Progress { written, hash, events_hash, errors } =

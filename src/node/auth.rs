@@ -17,20 +17,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::jwt::{Error as JwtError, Files as JwtFiles, Jwt};
 pub use self::options::{Options, TokenKind};
-pub(crate) use self::simple::Tokens;
+pub use self::simple::Tokens;
 use self::{password::PasswordHasher, simple::Token};
-use super::redirect::or_redirect;
 use crate::{
-    auth::{self, Access, AuthInfo, Rejection},
-    membership::Members,
-    node::{
-        Caller, Client, Error,
-        proposal::Proposer,
-        read::{Freshness, Reader},
-    },
-    raft::Raft,
-    state_machine::{AuthCache, Authorizer, AuthzError, Reply, View},
-    storage::Storage,
+    Caller, Client, Error,
+    proposal::Proposer,
+    read::{Freshness, Reader},
+    redirect::or_redirect,
 };
 use base::{
     proto::{
@@ -39,6 +32,13 @@ use base::{
     },
     sync::watch,
     types::{KeyRange, MemberId, Revision},
+};
+use raft::Raft;
+use state_machine::{AuthCache, Authorizer, AuthzError, Reply, View};
+use storage::Storage;
+use store::{
+    auth::{self, Access, AuthInfo, Rejection},
+    membership::Members,
 };
 
 /// Poll interval while waiting to apply the entry that issued a token.
@@ -80,20 +80,20 @@ struct Inner {
 }
 
 /// Dependencies of [`Authenticator`].
-pub(crate) struct AuthDeps {
-    pub(crate) options: Options,
-    pub(crate) tokens: Tokens,
+pub struct AuthDeps {
+    pub options: Options,
+    pub tokens: Tokens,
     /// The last index in the log at the start.
-    pub(crate) replayed: u64,
-    pub(crate) cache: AuthCache,
-    pub(crate) storage: Storage,
-    pub(crate) raft: Raft,
-    pub(crate) proposer: Proposer,
-    pub(crate) reader: Reader,
-    pub(crate) timeout: Duration,
-    pub(crate) members: watch::Receiver<Arc<Members>>,
+    pub replayed: u64,
+    pub cache: AuthCache,
+    pub storage: Storage,
+    pub raft: Raft,
+    pub proposer: Proposer,
+    pub reader: Reader,
+    pub timeout: Duration,
+    pub members: watch::Receiver<Arc<Members>>,
     /// The local member's ID and incarnation.
-    pub(crate) member: (MemberId, u64),
+    pub member: (MemberId, u64),
 }
 
 /// A new token and the current store revision.
@@ -107,7 +107,7 @@ struct UserInfo {
 }
 
 impl Authenticator {
-    pub(crate) fn new(deps: AuthDeps) -> Authenticator {
+    pub fn new(deps: AuthDeps) -> Authenticator {
         let passwords = PasswordHasher::new(deps.options.bcrypt_cost);
         Authenticator(Arc::new(Inner { deps, passwords }))
     }
@@ -125,7 +125,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the token is invalid or the store cannot be read.
-    pub(super) async fn caller(&self, creds: &PresentedCredentials) -> Result<Caller, Error> {
+    pub async fn caller(&self, creds: &PresentedCredentials) -> Result<Caller, Error> {
         if !self.is_enabled()? {
             return Ok(creds.anonymous());
         }
@@ -140,7 +140,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the caller is denied, the token is invalid or the store cannot be read.
-    pub(super) async fn require(
+    pub async fn require(
         &self,
         creds: &PresentedCredentials,
         role: RequiredRole,
@@ -201,7 +201,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// See [`Authenticator::require_root`].
-    pub(super) async fn require_root_to_force(
+    pub async fn require_root_to_force(
         &self,
         creds: &PresentedCredentials,
         name: &str,
@@ -224,7 +224,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the caller is not root, the password is wrong or the store cannot be read.
-    pub(super) async fn require_root(
+    pub async fn require_root(
         &self,
         creds: &PresentedCredentials,
         name: &str,
@@ -243,7 +243,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the caller is denied, the token is invalid or the store cannot be read.
-    pub(super) async fn check_watch(
+    pub async fn check_watch(
         &self,
         creds: &PresentedCredentials,
         range: &KeyRange,
@@ -261,7 +261,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the caller is denied, the token is invalid or the store cannot be read.
-    pub(super) async fn check(
+    pub async fn check(
         &self,
         creds: &PresentedCredentials,
         view: &View,
@@ -283,7 +283,7 @@ impl Authenticator {
     }
 
     /// Returns whether `check` passes against the current local permissions.
-    pub(super) fn allows_locally(
+    pub fn allows_locally(
         &self,
         caller: &Caller,
         check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
@@ -293,14 +293,14 @@ impl Authenticator {
     }
 
     /// Returns whether users and roles are unchanged since the caller was authenticated.
-    pub(super) fn is_current(&self, caller: &Caller) -> Result<bool, Error> {
+    pub fn is_current(&self, caller: &Caller) -> Result<bool, Error> {
         let state = self.rules()?.state();
         Ok(!state.enabled || state.revision == caller.auth_revision)
     }
 
     /// Authorizes a command that will be executed on another cluster, against the auth state in
     /// `view`.
-    pub(crate) fn check_command(
+    pub fn check_command(
         &self,
         caller: &Caller,
         view: &View,
@@ -460,7 +460,7 @@ impl Authenticator {
 
 impl PresentedCredentials {
     /// Returns the caller as far as the connection tells, without a user.
-    pub(super) fn anonymous(&self) -> Caller {
+    pub fn anonymous(&self) -> Caller {
         let client = Client { certificate: self.certificate.clone(), address: self.address };
         Caller { client, ..Caller::default() }
     }

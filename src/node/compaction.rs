@@ -6,7 +6,7 @@
 //! Compaction normally yields to requests. If the next compaction arrives before it finishes, it
 //! stops yielding and sleeping, because history would otherwise grow without bound.
 
-pub(crate) mod hashes;
+pub mod hashes;
 
 use std::{
     collections::VecDeque,
@@ -18,15 +18,13 @@ use std::{
 use tokio::{sync::Notify, time::Instant};
 use tracing::{info, warn};
 
-use crate::{
-    mvcc::{self, HashKv, compaction::Compactor},
-    node::Error,
-    raft::Raft,
-    settings::Settings,
-    state_machine::Compaction,
-    storage::{Storage, no_yield_if, off_thread},
-};
+use crate::Error;
 use base::{sync::watch, telemetry::METRICS, types::Revision};
+use raft::Raft;
+use settings::Settings;
+use state_machine::Compaction;
+use storage::{Storage, no_yield_if, off_thread};
+use store::mvcc::{self, HashKv, compaction::Compactor};
 
 /// Revisions per batch if `--compaction-batch-limit` is not positive, as in etcd.
 const DEFAULT_BATCH: usize = 1000;
@@ -42,7 +40,7 @@ const HASHES_MAX: usize = 10;
 
 /// Schedules the physical work of applied compactions and tracks its progress. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Compactions(Arc<Inner>);
+pub struct Compactions(Arc<Inner>);
 
 struct Inner {
     wake: Notify,
@@ -77,7 +75,7 @@ struct State {
 
 impl Compactions {
     /// `target` is the store's compact revision at startup.
-    pub(crate) fn new(target: Option<Revision>, settings: Settings) -> Compactions {
+    pub fn new(target: Option<Revision>, settings: Settings) -> Compactions {
         let (done, _) = watch::channel(None);
         let state = Mutex::new(State { target, ..State::default() });
         let (wake, held) = (Notify::new(), Notify::new());
@@ -86,7 +84,7 @@ impl Compactions {
     }
 
     /// Schedules a compaction that has been applied.
-    pub(crate) fn add(&self, compacted: Compaction) {
+    pub fn add(&self, compacted: Compaction) {
         let mut state = self.lock();
         state.start = Some((compacted.to, Instant::now()));
         push_bounded(&mut state.unhashed, compacted);
@@ -94,7 +92,7 @@ impl Compactions {
     }
 
     /// Resets the state after the store was replaced by one with compact revision `target`.
-    pub(crate) fn reset(&self, target: Option<Revision>) {
+    pub fn reset(&self, target: Option<Revision>) {
         *self.lock() = State { target, ..State::default() };
         self.0.wake.notify_one();
     }
@@ -125,7 +123,7 @@ impl Compactions {
     }
 
     /// Waits until a compaction is held up by [`Compactions::hold_after`].
-    pub(crate) async fn held(&self) {
+    pub async fn held(&self) {
         self.0.held.notified().await;
     }
 
@@ -135,7 +133,7 @@ impl Compactions {
     }
 
     /// Returns the cached hashes, oldest first.
-    pub(crate) fn hashes(&self) -> Vec<HashKv> {
+    pub fn hashes(&self) -> Vec<HashKv> {
         self.lock().hashes.iter().copied().collect()
     }
 
@@ -145,7 +143,7 @@ impl Compactions {
     }
 
     /// Removes compacted versions until Raft stops.
-    pub(crate) async fn run(self, storage: Storage, raft: Raft) {
+    pub async fn run(self, storage: Storage, raft: Raft) {
         let mut compactor = Compactor::default();
         while !raft.is_stopped() {
             match self.step(&storage, &mut compactor).await {
@@ -162,7 +160,7 @@ impl Compactions {
     }
 
     /// Keeps the size in use up to date between compactions, until Raft stops.
-    pub(crate) async fn measure_sizes(self, storage: Storage, raft: Raft) {
+    pub async fn measure_sizes(self, storage: Storage, raft: Raft) {
         while !raft.is_stopped() {
             let next = raft.applied().index() + 1;
             if self.pending_work() == (None, None) {
@@ -286,7 +284,7 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::tests::Store;
+    use store::mvcc::test_store::Store;
 
     /// Under full write load a hash is always due. If removal waits for all due hashes, or keeps
     /// yielding to requests, compacted history is removed more slowly than it is written.

@@ -12,19 +12,17 @@ use std::{
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::{Error, Quota, uncancelled};
-use crate::{
-    key_store::{self, KeyCheck, KeyStore, Source},
-    storage::{self, Storage, off_thread},
-};
+use crate::{Error, Quota, uncancelled};
 use base::{
     data_dir::{self, ADOPTED_LOG_DIR, ETCD_FILES_DIR},
     encryption::{KeyId, KeyUsage},
-    log::LogReader,
     proto::encryption::{DataKeyStatus, EncryptionStatus},
     sync::watch,
     telemetry::METRICS,
 };
+use key_store::{KeyCheck, KeyStore, Source};
+use raft_log::LogReader;
+use storage::{Storage, off_thread};
 
 /// Pause between two rewritten files, which leaves the disk to writes.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
@@ -38,14 +36,14 @@ const KMS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The encryption tasks of a member that has data keys. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Encryption(Arc<Inner>);
+pub struct Encryption(Arc<Inner>);
 
 /// Dependencies of [`Encryption`].
-pub(crate) struct EncryptionDeps {
-    pub(crate) keys: KeyStore,
-    pub(crate) storage: Storage,
-    pub(crate) log: LogReader,
-    pub(crate) quota: Quota,
+pub struct EncryptionDeps {
+    pub keys: KeyStore,
+    pub storage: Storage,
+    pub log: LogReader,
+    pub quota: Quota,
 }
 
 struct Inner {
@@ -77,12 +75,12 @@ enum Step {
 }
 
 impl Encryption {
-    pub(crate) fn new(deps: EncryptionDeps) -> Encryption {
+    pub fn new(deps: EncryptionDeps) -> Encryption {
         Encryption(Arc::new(Inner { deps, progress: watch::Sender::new(Progress::default()) }))
     }
 
     /// Runs until it is dropped.
-    pub(crate) async fn run(&self) {
+    pub async fn run(&self) {
         tokio::join!(self.rewrite_files(), self.watch_master_key());
     }
 
@@ -90,14 +88,14 @@ impl Encryption {
     ///
     /// # Errors
     /// Fails if encryption is off, or the key cannot be wrapped or stored.
-    pub(crate) async fn rotate(&self) -> Result<KeyId, Error> {
+    pub async fn rotate(&self) -> Result<KeyId, Error> {
         let keys = self.0.deps.keys.clone();
         uncancelled(async move { keys.rotate().await.map_err(|e| Error::Refused(e.to_string())) })
             .await
     }
 
     /// Returns the status, or `None` once all files have been decrypted.
-    pub(crate) fn status(&self) -> Option<EncryptionStatus> {
+    pub fn status(&self) -> Option<EncryptionStatus> {
         let EncryptionDeps { keys, storage, log, .. } = &self.0.deps;
         let (list, progress) = (keys.list().borrow(), self.0.progress.borrow());
         let scanned = |id| progress.usage.get(&id).copied().unwrap_or(0);

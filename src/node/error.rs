@@ -1,11 +1,12 @@
 //! Errors of a member's request handling: local failures, as opposed to deterministic rejections.
 
+pub mod status;
+
 use std::time::Duration;
 
-use crate::{
-    mvcc, node::recovery::RecoveryError, source_client, state_machine::Rejection, storage,
-};
 use base::types::Revision;
+use state_machine::Rejection;
+use store::mvcc;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -91,4 +92,28 @@ impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Error {
         Error::Rejected(rejection)
     }
+}
+
+/// The reason a forced recovery was rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RecoveryError {
+    #[error("member {0} is the leader: there is nothing to recover")]
+    HasLeader(String),
+    #[error(
+        "a majority of voters is reachable ({0}): there is nothing to recover; if there is no \
+         leader because the write region is lost, `orrery region failover --to REGION --force` \
+         elects one elsewhere"
+    )]
+    HasQuorum(String),
+    #[error("member {0} has a more recent log: recover from that member")]
+    Behind(String),
+    #[error("cannot recover: only witnesses are left, which hold no keys")]
+    NoKeys,
+    #[error(
+        "member {0} runs with --role=read, and the only member of a cluster must vote: start it \
+         with --role=voter first"
+    )]
+    ReadReplica(String),
+    #[error("revision {0} is too large to bump")]
+    RevisionTooLarge(i64),
 }

@@ -41,13 +41,13 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-pub(crate) use self::tracker::{Eligibility, StepDown};
+pub use self::tracker::{Eligibility, StepDown};
 pub use self::tracker::{HealthState, Service};
 use self::{
     events::EventLog,
     tracker::{Sample, Tracker},
 };
-use crate::{membership::Members, node::peer_rpc::request, raft::Raft};
+use crate::peer_rpc::request;
 use base::{
     proto::{
         etcdserverpb::Member,
@@ -56,6 +56,8 @@ use base::{
     sync::watch,
     types::MemberId,
 };
+use raft::Raft;
+use store::membership::Members;
 
 /// Time after which an exchange without a response is repeated.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +79,7 @@ struct Inner {
 
 impl HealthMonitor {
     /// `run` identifies this process among all starts of the member.
-    pub(crate) fn new(raft: &Raft, run: u64) -> HealthMonitor {
+    pub fn new(raft: &Raft, run: u64) -> HealthMonitor {
         HealthMonitor(Arc::new(Inner {
             raft: raft.clone(),
             tracker: Mutex::new(Tracker::new(raft.id(), run, raft.timing())),
@@ -106,33 +108,33 @@ impl HealthMonitor {
     }
 
     /// Returns the condition and its age, for `orrery status`.
-    pub(crate) fn summary(&self) -> MemberHealthState {
+    pub fn summary(&self) -> MemberHealthState {
         self.tracker().summary()
     }
 
     /// Returns the events that this member has observed.
-    pub(crate) fn timeline(&self) -> &timeline::Timeline {
+    pub fn timeline(&self) -> &timeline::Timeline {
         &self.0.timeline
     }
 
     /// Subscribes to the advice that this member should give up leadership.
-    pub(crate) fn step_down(&self) -> watch::Receiver<Option<StepDown>> {
+    pub fn step_down(&self) -> watch::Receiver<Option<StepDown>> {
         self.0.step_down.subscribe()
     }
 
     /// Returns whether leadership may move to a peer automatically.
-    pub(crate) fn eligibility(&self, id: MemberId) -> Eligibility {
+    pub fn eligibility(&self, id: MemberId) -> Eligibility {
         self.tracker().eligibility(id)
     }
 
     /// Records that this process has applied everything that was committed before it started.
-    pub(crate) fn set_caught_up(&self) {
+    pub fn set_caught_up(&self) {
         self.0.has_caught_up.store(true, Ordering::Relaxed);
         self.0.wake.notify_one();
     }
 
     /// Takes a peer's report and returns this member's.
-    pub(crate) fn exchange(&self, from: MemberId, report: HealthReport) -> HealthReport {
+    pub fn exchange(&self, from: MemberId, report: HealthReport) -> HealthReport {
         if self.tracker().receive(from, report) {
             self.0.wake.notify_one();
         }
@@ -141,7 +143,7 @@ impl HealthMonitor {
 
     /// Samples and exchanges reports until Raft stops. `oldest_proposal` identifies the proposal
     /// that has waited longest, if any.
-    pub(crate) async fn run(
+    pub async fn run(
         self,
         members: watch::Receiver<Arc<Members>>,
         initial_members: Vec<Member>,

@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::raft::{Leadership, Raft, Ticks};
 use base::{sync::watch, types::MemberId};
+use raft::{Leadership, Raft, Ticks};
 
 /// Ticks a job while this member is the leader, and holds its state. The state is reset whenever
 /// the member is found not to be the leader.
-pub(crate) struct LeaderTicker<State> {
+pub struct LeaderTicker<State> {
     id: MemberId,
     leadership: watch::Receiver<Leadership>,
     state: State,
@@ -18,7 +18,7 @@ pub(crate) struct LeaderTicker<State> {
 
 /// Returns a ticker for `while let Some(state) = ticker.after(INTERVAL).await`, which exits when
 /// Raft stops. Losing leadership does not interrupt a tick in progress.
-pub(crate) fn leader_ticker<State: Default>(raft: &Raft) -> LeaderTicker<State> {
+pub fn leader_ticker<State: Default>(raft: &Raft) -> LeaderTicker<State> {
     LeaderTicker::new(raft.id(), raft.leadership())
 }
 
@@ -30,7 +30,7 @@ impl<State: Default> LeaderTicker<State> {
     }
 
     /// Waits for the next tick: the end of an `interval` at which this member is the leader.
-    pub(crate) async fn after(&mut self, interval: Duration) -> Option<&mut State> {
+    pub async fn after(&mut self, interval: Duration) -> Option<&mut State> {
         loop {
             sleep(interval).await;
             if self.is_leader()? {
@@ -41,7 +41,7 @@ impl<State: Default> LeaderTicker<State> {
 
     /// Like [`LeaderTicker::after`], for short intervals: the ticks are aligned, and followers run
     /// no timer.
-    pub(crate) async fn aligned(&mut self, ticks: Ticks, interval: Duration) -> Option<&mut State> {
+    pub async fn aligned(&mut self, ticks: Ticks, interval: Duration) -> Option<&mut State> {
         loop {
             self.when(async {}).await?;
             ticks.sleep(interval).await;
@@ -52,7 +52,7 @@ impl<State: Default> LeaderTicker<State> {
     }
 
     /// Waits for the next tick: when `due` completes, or as soon as this member becomes the leader.
-    pub(crate) async fn when(&mut self, due: impl Future<Output = ()>) -> Option<&mut State> {
+    pub async fn when(&mut self, due: impl Future<Output = ()>) -> Option<&mut State> {
         tokio::select! {
             () = due => (),
             _ = self.leadership.changed() => (),
@@ -75,7 +75,7 @@ impl<State: Default> LeaderTicker<State> {
 }
 
 /// Transfers leadership to `to`, or else to the best successor. Returns whether it succeeded.
-pub(crate) async fn transfer_leader(raft: &Raft, to: Option<MemberId>, election: Duration) -> bool {
+pub async fn transfer_leader(raft: &Raft, to: Option<MemberId>, election: Duration) -> bool {
     let Some(successor) = to.or_else(|| raft.transferee()) else { return false };
     match raft.transfer_leader(successor, election).await {
         Ok(()) => info!(to = %successor, "transferred leadership"),

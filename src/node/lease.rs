@@ -1,6 +1,6 @@
 //! Client lease requests: keep-alive, time-to-live and listing. All use the leader's clock.
 
-pub(crate) mod lessor;
+pub mod lessor;
 
 use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
@@ -10,22 +10,20 @@ use tokio::{
 };
 
 use crate::{
-    node::{
-        Error,
-        peer_rpc::{
-            leader_client::{LeaderClient, LeaderError, LeaderRetry},
-            request::PeerRequest,
-        },
-        read::{Freshness, Reader, coalesce},
-        redirect::or_redirect,
+    Error,
+    peer_rpc::{
+        leader_client::{LeaderClient, LeaderError, LeaderRetry},
+        request::PeerRequest,
     },
-    raft::Raft,
-    state_machine::View,
+    read::{Freshness, Reader, coalesce},
+    redirect::or_redirect,
 };
 use base::{
     proto::peer::{LeaseOrder, LeaseRenew, LeaseTimeToLive, LeasesRenew},
     types::LeaseId,
 };
+use raft::Raft;
+use state_machine::View;
 
 /// Sentinel TTL in a batch response: the lease cannot be renewed until the reset of its remaining
 /// TTL has been replicated.
@@ -62,7 +60,7 @@ pub struct Leases {
 
 impl Leases {
     /// Returns the handle and the renewal batching task, which runs until all handles are dropped.
-    pub(crate) fn new(
+    pub fn new(
         raft: Raft,
         leader: LeaderClient,
         reader: Reader,

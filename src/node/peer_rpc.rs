@@ -1,5 +1,5 @@
 //! RPCs to other members, in particular the leader.
 
-pub(crate) mod leader_client;
-pub(crate) mod request;
-pub(crate) mod versions;
+pub mod leader_client;
+pub mod request;
+pub mod versions;

@@ -1,10 +1,10 @@
 //! Proposes commands to Raft. This is the last stage with access to clocks and randomness, so every
 //! non-deterministic input of a command is fixed here.
 
-pub(crate) mod epoch_fence;
+pub mod epoch_fence;
 pub(crate) mod forward;
 pub(crate) mod operation;
-pub(crate) mod pending;
+pub mod pending;
 
 use std::{
     pin::pin,
@@ -22,13 +22,9 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::{queue::enqueue, redirect, requester};
 use crate::{
-    membership::Members,
-    node::{Caller, Client, Error, peer_rpc::leader_client::LeaderClient, spans},
-    settings::Settings,
-    state_machine::{ApplyResult, Rejection, Reply, command_info},
-    storage::metering,
+    Caller, Client, Error, peer_rpc::leader_client::LeaderClient, queue::enqueue, redirect,
+    requester, spans,
 };
 use base::{
     proto::command::{Command, command},
@@ -39,6 +35,10 @@ use base::{
 use forward::{Proposal, dispatch};
 use operation::Operation;
 use pending::{PendingProposals, ProposalOutcome, UncertainReason};
+use settings::Settings;
+use state_machine::{ApplyResult, Rejection, Reply, command_info};
+use storage::metering;
+use store::membership::Members;
 
 /// Maximum number of proposals waiting to be batched. The queue only absorbs bursts; backpressure
 /// comes from [`BYTES_IN_FLIGHT_MAX`].
@@ -59,7 +59,7 @@ struct Inner {
     queue: mpsc::Sender<Proposal>,
     pending: PendingProposals,
     leader: LeaderClient,
-    raft: crate::raft::Raft,
+    raft: raft::Raft,
     bytes: Semaphore,
     settings: Settings,
     timeout: Duration,
@@ -71,8 +71,8 @@ struct Inner {
 impl Proposer {
     /// Returns the handle and the forwarding task, which runs until all handles are dropped.
     /// `timeout` is the request timeout; `seed` seeds the generation of lease ids.
-    pub(crate) fn new(
-        raft: crate::raft::Raft,
+    pub fn new(
+        raft: raft::Raft,
         leader: LeaderClient,
         pending: PendingProposals,
         members: watch::Receiver<Arc<Members>>,
@@ -114,10 +114,7 @@ impl Proposer {
 
     /// Proposes an internal command, or one whose caller this member has already authorized.
     /// Returns the reply and the resulting revision.
-    pub(crate) async fn command(
-        &self,
-        operation: command::Operation,
-    ) -> Result<(Reply, Revision), Error> {
+    pub async fn command(&self, operation: command::Operation) -> Result<(Reply, Revision), Error> {
         let origin = requester::current().map(|origin| origin.encode_to_vec().into());
         let operation = Some(operation);
         let command = Command { by_member: true, origin, operation, ..Default::default() };

@@ -5,7 +5,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::node::Error;
+use crate::Error;
 
 /// Adds `request` to `queue`. Creates a timer only if the queue is full.
 ///

@@ -19,17 +19,9 @@ use tracing::{info, warn};
 
 use self::disk::{Disk, DiskSpace};
 use crate::{
-    alarm::{Alarm, Alarms, Kind},
-    membership::Members,
-    node::{
-        Error,
-        proposal::Proposer,
-        read::{Freshness, Reader},
-    },
-    raft::Raft,
-    settings::Settings,
-    state_machine::Rejection,
-    storage::{Storage, off_thread},
+    Error,
+    proposal::Proposer,
+    read::{Freshness, Reader},
 };
 use base::{
     proto::{
@@ -38,6 +30,14 @@ use base::{
     },
     sync::watch,
     types::{Identity, Revision},
+};
+use raft::Raft;
+use settings::Settings;
+use state_machine::Rejection;
+use storage::{Storage, off_thread};
+use store::{
+    alarm::{Alarm, Alarms, Kind},
+    membership::Members,
 };
 
 /// Lifetime of a size sample. Matches the batch interval at which etcd's size grows.
@@ -92,7 +92,7 @@ struct Estimate {
 }
 
 impl Quota {
-    pub(crate) fn new(
+    pub fn new(
         identity: Identity,
         storage: Storage,
         proposer: Proposer,
@@ -177,7 +177,7 @@ impl Quota {
     }
 
     /// Monitors the quota and disks until Raft stops.
-    pub(crate) async fn run(self, raft: Raft) {
+    pub async fn run(self, raft: Raft) {
         let mut before = self.0.storage.sizes();
         let mut space = self.check_disks(DiskSpace::Enough).await;
         while !raft.is_stopped() {
@@ -206,17 +206,17 @@ impl Quota {
     }
 
     /// Returns the free bytes and the reserve of the disk with the least free space.
-    pub(crate) fn fullest_disk(&self) -> Option<(u64, u64)> {
+    pub fn fullest_disk(&self) -> Option<(u64, u64)> {
         self.disks().iter().filter_map(|disk| Some((disk.free()?, disk.reserve()))).min()
     }
 
     /// Returns the free bytes above the reserve on the store's disk, if that is monitored.
-    pub(crate) fn store_disk_usable(&self) -> Option<u64> {
+    pub fn store_disk_usable(&self) -> Option<u64> {
         self.disks_usable()[0]
     }
 
     /// Returns the free bytes above the reserve on the store's disk, and on a separate log disk.
-    pub(crate) fn disks_usable(&self) -> [Option<u64>; 2] {
+    pub fn disks_usable(&self) -> [Option<u64>; 2] {
         let disks = self.disks();
         [0, 1].map(|i| {
             disks.get(i).and_then(|disk| Some(disk.free()?.saturating_sub(disk.reserve())))
@@ -316,7 +316,7 @@ impl Quota {
     }
 
     /// Returns the quota in bytes, or `None` if it is disabled.
-    pub(crate) fn quota(&self) -> Option<u64> {
+    pub fn quota(&self) -> Option<u64> {
         let capacity = self.0.members.borrow().capacity;
         capacity.effective_quota(self.0.settings.quota_backend_bytes).try_into().ok()
     }

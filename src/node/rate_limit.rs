@@ -33,13 +33,8 @@ use self::{
     tenants::{Payers, Tenants},
 };
 use crate::{
-    membership::Members,
-    node::{
-        Error, Freshness, PresentedCredentials, proposal::Proposer, read::Reader,
-        version::format_upgrade::FormatUpgrader,
-    },
-    raft::Raft,
-    state_machine::rate_limit,
+    Error, Freshness, PresentedCredentials, proposal::Proposer, read::Reader,
+    version::format_upgrade::FormatUpgrader,
 };
 use base::{
     proto::{
@@ -50,6 +45,9 @@ use base::{
     sync::watch,
     types::{Format, MemberId},
 };
+use raft::Raft;
+use state_machine::rate_limit;
+use store::membership::Members;
 
 /// Computes the cost of requests and throttles them. Cheap to clone.
 #[derive(Clone)]
@@ -63,7 +61,7 @@ struct Inner {
 /// Per-tenant usage at this member. Separate from [`RateLimiter`] to avoid a cycle: the peer
 /// request handler needs the usage, and the limiter's dependencies hold that handler.
 #[derive(Clone, Default)]
-pub(crate) struct LocalUsage {
+pub struct LocalUsage {
     /// `None` while rate limiting is disabled, which `enabled` reports without locking.
     tenants: Arc<RwLock<Option<Arc<Tenants>>>>,
     enabled: Arc<AtomicBool>,
@@ -80,16 +78,16 @@ pub struct Payer {
     connection: u64,
 }
 
-pub(crate) struct RateLimiterDeps {
-    pub(crate) local_id: MemberId,
+pub struct RateLimiterDeps {
+    pub local_id: MemberId,
     /// This member's region, or empty.
-    pub(crate) region: String,
-    pub(crate) raft: Raft,
-    pub(crate) proposer: Proposer,
-    pub(crate) reader: Reader,
-    pub(crate) formats: FormatUpgrader,
-    pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) budgets: watch::Receiver<Arc<BudgetsSet>>,
+    pub region: String,
+    pub raft: Raft,
+    pub proposer: Proposer,
+    pub reader: Reader,
+    pub formats: FormatUpgrader,
+    pub members: watch::Receiver<Arc<Members>>,
+    pub budgets: watch::Receiver<Arc<BudgetsSet>>,
 }
 
 impl LocalUsage {
@@ -107,7 +105,7 @@ impl LocalUsage {
         *self.tenants.write().unwrap_or_else(PoisonError::into_inner) = tenants;
     }
 
-    pub(crate) fn report(&self, req: UsageRequest) -> UsageReply {
+    pub fn report(&self, req: UsageRequest) -> UsageReply {
         let tenants = self.tenants();
         let all = tenants.iter().flat_map(|tenants| tenants.all());
         UsageReply { tenants: all.map(|tenant| tenant.usage(req.with_minutes)).collect() }
@@ -123,7 +121,7 @@ impl Payer {
 
 impl RateLimiter {
     /// Returns the handle and its background task.
-    pub(crate) fn new(
+    pub fn new(
         deps: RateLimiterDeps,
         usage: LocalUsage,
     ) -> (RateLimiter, impl Future<Output = ()> + Send + 'static) {
@@ -141,7 +139,7 @@ impl RateLimiter {
     }
 
     /// Returns the payer for an authenticated caller.
-    pub(in crate::node) fn payer(&self, creds: &PresentedCredentials, user: &str) -> Payer {
+    pub fn payer(&self, creds: &PresentedCredentials, user: &str) -> Payer {
         let (user, certificate) = (user.to_owned(), creds.certificate.clone());
         Payer { usage: self.0.usage.clone(), user, certificate, connection: hash(creds.address) }
     }
@@ -151,7 +149,7 @@ impl RateLimiter {
     ///
     /// # Errors
     /// Fails if the wait queue is full. The request has had no effect.
-    pub(in crate::node) async fn acquire<R: RequestCost>(
+    pub async fn acquire<R: RequestCost>(
         &self,
         payer: &Payer,
         request: &R,
@@ -208,7 +206,7 @@ impl RateLimiter {
         let this = self.clone();
         // A format upgrade prevents downgrades, so cancellation must not leave it as the only
         // effect.
-        super::uncancelled(async move {
+        crate::uncancelled(async move {
             let RateLimiterDeps { formats, proposer, .. } = &this.0.deps;
             set.counted = None;
             if !set.limits().is_empty() && formats.require(Format::QUOTAS).await.is_ok() {

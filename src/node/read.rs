@@ -32,7 +32,7 @@
 //! 5. Every round is reported to the [`StalenessTracker`] with its start time, so bounded reads can
 //!    reuse the rounds of other reads.
 
-pub(crate) mod coalesce;
+pub mod coalesce;
 pub(crate) mod consistency;
 pub(crate) mod staleness;
 
@@ -45,18 +45,12 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::{queue::enqueue, redirect::or_redirect};
 use crate::{
-    mvcc::HashKv,
-    node::{
-        Error,
-        compaction::{Compactions, hashes::Hashes},
-        peer_rpc::leader_client::{LeaderClient, LeaderError, LeaderRetry},
-    },
-    raft::{Raft, VoteReport},
-    state_machine::View,
-    storage::Storage,
-    watch::WatchHub,
+    Error,
+    compaction::{Compactions, hashes::Hashes},
+    peer_rpc::leader_client::{LeaderClient, LeaderError, LeaderRetry},
+    queue::enqueue,
+    redirect::or_redirect,
 };
 use base::{
     proto::peer::{HeldVote, ReadIndex},
@@ -64,7 +58,12 @@ use base::{
     types::{Revision, TraceContext},
 };
 use consistency::Consistency;
+use raft::{Raft, VoteReport};
 use staleness::{StalenessBound, StalenessTracker};
+use state_machine::View;
+use storage::Storage;
+use store::mvcc::HashKv;
+use watch_hub::WatchHub;
 
 /// The freshness that a read requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +104,7 @@ pub struct Reader {
 
 impl Reader {
     /// Returns the handle and the batching task, which runs until all handles are dropped.
-    pub(crate) fn new(
+    pub fn new(
         raft: Raft,
         leader: LeaderClient,
         (storage, hub): (Storage, WatchHub),

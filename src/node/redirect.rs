@@ -32,7 +32,7 @@ use std::{
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::attempts::Attempts;
-use crate::node::{
+use crate::{
     Error,
     health::{HealthMonitor, Service},
 };
@@ -126,7 +126,7 @@ impl Redirector {
     }
 
     /// Returns the delay before the next redirection.
-    pub(crate) fn next_delay(&self) -> Duration {
+    pub fn next_delay(&self) -> Duration {
         let turn = self.0.delays.fetch_add(1, Ordering::Relaxed) as usize;
         Duration::from_millis(DELAYS_MS[turn % DELAYS_MS.len()])
     }
@@ -143,7 +143,7 @@ impl RedirectScope {
     }
 
     /// Returns whether the call that this task serves has been redirected.
-    pub(crate) fn is_redirected() -> bool {
+    pub fn is_redirected() -> bool {
         Self::current().is_some_and(|scope| scope.0.is_redirected.load(Ordering::Relaxed))
     }
 
@@ -198,7 +198,7 @@ impl Call {
 }
 
 /// Resolves when the current call must be redirected, which may be never.
-pub(crate) async fn redirected() {
+pub async fn redirected() {
     match RedirectScope::current() {
         Some(scope) => scope.0.redirected().await,
         None => pending().await,
@@ -234,7 +234,7 @@ pub(super) async fn wait_until_serving(deadline: Instant) -> Result<(), Error> {
 }
 
 /// Records that the current call is about to send a change that may be applied.
-pub(super) fn begin_effect() {
+pub fn begin_effect() {
     fail::fail_point!("proposed-write-redirected", |_| ());
     if let Some(RedirectScope(call)) = RedirectScope::current() {
         call.effects.fetch_add(1, Ordering::Relaxed);

@@ -7,7 +7,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 
-use crate::audit::record;
+use audit::record;
 use base::{proto::audit::Origin, types::MemberId};
 
 /// A longer name is cut, so that a client cannot enlarge every log entry.

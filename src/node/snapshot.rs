@@ -12,13 +12,11 @@ use std::{
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{
-    etcd_format,
-    membership::Members,
-    node::Error,
-    storage::{self, Storage, off_thread},
-};
-use base::{bbolt, encryption::ScratchFile, telemetry::METRICS, types::Version};
+use crate::Error;
+use base::{encryption::ScratchFile, telemetry::METRICS, types::Version};
+use etcd_format::bbolt;
+use storage::{Storage, off_thread};
+use store::membership::Members;
 
 /// Maximum number of concurrent export files, each as large as the state. Further requests wait.
 const EXPORTS_MAX: usize = 4;
@@ -61,7 +59,7 @@ pub struct Chunk {
 }
 
 impl SnapshotExporter {
-    pub(crate) fn new(storage: Storage, dir: Option<PathBuf>) -> SnapshotExporter {
+    pub fn new(storage: Storage, dir: Option<PathBuf>) -> SnapshotExporter {
         SnapshotExporter { storage, dir, slots: Arc::new(Semaphore::new(EXPORTS_MAX)) }
     }
 
@@ -90,7 +88,7 @@ impl SnapshotExporter {
 
     /// Writes a snapshot that any etcd version can read to `path`, with mode 0600. Overwrites an
     /// existing file.
-    pub(crate) async fn save_as(&self, path: PathBuf) -> Result<(), Error> {
+    pub async fn save_as(&self, path: PathBuf) -> Result<(), Error> {
         let snapshot = self.storage.snapshot();
         let task = off_thread(move || {
             let mut options = File::options();
@@ -190,7 +188,7 @@ mod tests {
     use tokio::runtime::Builder;
 
     use super::*;
-    use crate::storage::Location;
+    use storage::Location;
 
     #[test]
     fn cancelled_save_holds_slot_until_written() {

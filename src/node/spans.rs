@@ -4,7 +4,6 @@ use bytes::Bytes;
 use opentelemetry::Value;
 use tracing::Span;
 
-use crate::state_machine::command_name;
 use base::{
     proto::{
         command::command::Operation,
@@ -14,9 +13,10 @@ use base::{
     telemetry::traces::{self, Kind},
     types::TraceContext,
 };
+use state_machine::command_name;
 
 /// Creates the span of a local range read. The span is disabled if the request is not traced.
-pub(crate) fn for_range(name: &'static str, range: &RangeRequest) -> Span {
+pub fn for_range(name: &'static str, range: &RangeRequest) -> Span {
     let span = traces::child(name);
     if !span.is_none() {
         traces::set(&span, "range_begin", key_attr(&range.key));
@@ -30,7 +30,7 @@ pub(crate) fn for_range(name: &'static str, range: &RangeRequest) -> Span {
 }
 
 /// Creates the span of a read-only transaction.
-pub(crate) fn for_read_only_txn(txn: &TxnRequest) -> Span {
+pub fn for_read_only_txn(txn: &TxnRequest) -> Span {
     let span = traces::child("txn");
     if !span.is_none() {
         describe_txn(&span, txn);
@@ -141,7 +141,7 @@ impl BatchTraces {
 }
 
 /// Starts the spans for handling a peer request, and replaces the request's contexts with theirs.
-pub(crate) fn for_peer_request(request: &mut Request) -> Vec<Span> {
+pub fn for_peer_request(request: &mut Request) -> Vec<Span> {
     if !traces::is_enabled() {
         return Vec::new();
     }

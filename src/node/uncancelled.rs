@@ -6,14 +6,12 @@
 
 use tracing::Instrument;
 
-use super::{RedirectScope, requester};
-use crate::storage::join_task;
+use crate::{RedirectScope, requester};
+use storage::join_task;
 
 /// Spawns `work` on the first poll and returns its result. Nothing cancels the task, so `work` must
 /// terminate on its own.
-pub(crate) async fn uncancelled<T: Send + 'static>(
-    work: impl Future<Output = T> + Send + 'static,
-) -> T {
+pub async fn uncancelled<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
     let work = requester::on_behalf_of(requester::current(), work);
     let work = RedirectScope::run(RedirectScope::current(), work);
     join_task(tokio::spawn(work.in_current_span())).await

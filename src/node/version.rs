@@ -5,19 +5,14 @@
 //! that runs. The cluster and storage versions drop by one minor version, so that an older binary
 //! finds nothing unknown. The downgrade is complete once every member runs the target version.
 
-pub(crate) mod downgrade;
-pub(crate) mod format_upgrade;
+pub mod downgrade;
+pub mod format_upgrade;
 
 use std::{sync::Arc, time::Duration};
 
 use tracing::{debug, info, warn};
 
-use crate::{
-    membership::{Members, Versions},
-    node::{leadership::leader_ticker, peer_rpc::versions::PeerVersions, proposal::Proposer},
-    raft::Raft,
-    settings::Settings,
-};
+use crate::{leadership::leader_ticker, peer_rpc::versions::PeerVersions, proposal::Proposer};
 use base::{
     proto::{
         command::{ClusterVersionSet, DowngradeSet, command::Operation},
@@ -26,6 +21,9 @@ use base::{
     sync::watch,
     types::{Identity, Version},
 };
+use raft::Raft;
+use settings::Settings;
+use store::membership::{Members, Versions};
 
 /// Interval between checks of the members' versions, as in etcd.
 const TICK: Duration = Duration::from_secs(4);
@@ -68,19 +66,19 @@ pub(crate) fn cancel_downgrade() -> Operation {
 }
 
 /// Maintains the cluster version in the background.
-pub(crate) struct VersionMonitor {
-    pub(crate) raft: Raft,
-    pub(crate) proposer: Proposer,
-    pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) identity: Identity,
-    pub(crate) versions: PeerVersions,
+pub struct VersionMonitor {
+    pub raft: Raft,
+    pub proposer: Proposer,
+    pub members: watch::Receiver<Arc<Members>>,
+    pub identity: Identity,
+    pub versions: PeerVersions,
     /// The etcd version that this binary is compatible with, including the patch number.
-    pub(crate) server: String,
-    pub(crate) settings: Settings,
+    pub server: String,
+    pub settings: Settings,
 }
 
 impl VersionMonitor {
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         tokio::join!(self.monitor_version(), self.monitor_downgrade(), self.log_changes());
     }
 

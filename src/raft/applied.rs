@@ -84,7 +84,7 @@ impl ApplyProgress {
         }
     }
 
-    pub(crate) fn advance(&self, index: u64) {
+    pub fn advance(&self, index: u64) {
         let ready = {
             let mut inner = self.lock();
             inner.index = Some(index);

@@ -51,19 +51,17 @@ use super::{
     applied::ApplyProgress, formats::Formats, metrics::ApplyTimer, time_index::EntryTime,
     traces::EntryTraces,
 };
-use crate::{
-    membership,
-    settings::Settings,
-    state_machine::{self, AuthCache, Payload, StateMachine},
-    storage::{self, Position, Storage},
-    watch::{Batch, WatchHub},
-};
 use base::{
-    log::Log,
     proto::command::Command,
     telemetry::METRICS,
     types::{Format, LogId, MemberId, Revision},
 };
+use raft_log::Log;
+use settings::Settings;
+use state_machine::{AuthCache, Payload, StateMachine};
+use storage::{Position, Storage};
+use store::membership;
+use watch_hub::{Batch, WatchHub};
 
 /// Maximum command bytes per write, which bounds the memory of a batch.
 const BATCH_BYTES_MAX: usize = 8 << 20;
@@ -343,11 +341,8 @@ fn watch_batch(applied: &mut state_machine::ApplyResult) -> Option<Batch> {
     Some(Batch { revision, events })
 }
 
-pub(crate) fn decode_entry(
-    entry: base::log::Entry,
-    formats: &Formats,
-) -> io::Result<state_machine::Entry> {
-    use base::log::EntryKind;
+pub fn decode_entry(entry: raft_log::Entry, formats: &Formats) -> io::Result<state_machine::Entry> {
+    use raft_log::EntryKind;
     let payload = match entry.kind {
         EntryKind::Blank => Payload::Blank,
         EntryKind::Membership => Payload::Membership(entry.payload),

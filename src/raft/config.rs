@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-use crate::settings::Settings;
 use base::types::Timing;
+use settings::Settings;
 
 /// Returns how long a follower must be without leader contact before it may campaign.
 ///

@@ -14,24 +14,24 @@ impl Raft {
     }
 
     /// Returns when the current connection to the peer was established, if any.
-    pub(crate) fn connected_since(&self, id: MemberId) -> Option<Instant> {
+    pub fn connected_since(&self, id: MemberId) -> Option<Instant> {
         self.0.peers.connected(id)
     }
 
     /// Returns the typical round-trip time to the most distant voter, if known.
-    pub(crate) fn max_voter_rtt(&self) -> Option<Duration> {
+    pub fn max_voter_rtt(&self) -> Option<Duration> {
         self.voters().into_iter().filter_map(|id| self.0.peers.round_trip(id)).max()
     }
 
     /// Like [`Raft::max_voter_rtt`], but by the lowest round trips of the last hour or two.
-    pub(crate) fn max_voter_distance(&self) -> Option<Duration> {
+    pub fn max_voter_distance(&self) -> Option<Duration> {
         let peers = &self.0.peers;
         let measured = self.voters().into_iter().filter(|id| peers.round_trip(*id).is_some());
         measured.filter_map(|id| peers.lowest_round_trip(id)).max()
     }
 
     /// Returns the sustained round-trip time to the nearest quorum, if known.
-    pub(crate) fn quorum_rtt(&self) -> Option<Duration> {
+    pub fn quorum_rtt(&self) -> Option<Duration> {
         let voters = self.voters();
         let mut times: Vec<_> =
             voters.iter().filter_map(|id| self.0.peers.sustained_round_trip(*id)).collect();
@@ -40,7 +40,7 @@ impl Raft {
     }
 
     /// Returns how long dials to the peer have been failing.
-    pub(crate) fn unreachable_for(&self, id: MemberId) -> Duration {
+    pub fn unreachable_for(&self, id: MemberId) -> Duration {
         match self.0.peers.link(id).map(|link| link.borrow().clone()) {
             Some(LinkState::Down { since, .. }) => since.elapsed(),
             Some(LinkState::Dialling | LinkState::Up { .. }) | None => Duration::ZERO,
@@ -48,7 +48,7 @@ impl Raft {
     }
 
     /// Returns why the last dial to the peer failed, if it did.
-    pub(crate) fn dial_error(&self, id: MemberId) -> Option<String> {
+    pub fn dial_error(&self, id: MemberId) -> Option<String> {
         match self.0.peers.link(id)?.borrow().clone() {
             LinkState::Down { error, .. } => Some(error.to_string()),
             LinkState::Dialling | LinkState::Up { .. } => None,
@@ -56,7 +56,7 @@ impl Raft {
     }
 
     /// Returns why no new connection to the peer can be opened, if so. Keeps the open ones.
-    pub(crate) async fn reconnect_error(&self, id: MemberId) -> Option<String> {
+    pub async fn reconnect_error(&self, id: MemberId) -> Option<String> {
         let mut error = None;
         for url in self.0.peers.known_addresses(id) {
             error = Some(self.0.peers.probe(id, &url).await.err()?.to_string());
@@ -65,12 +65,12 @@ impl Raft {
     }
 
     /// Sets extra URLs to try while the peer is unreachable at its listed URLs.
-    pub(crate) fn set_fallback_urls(&self, id: MemberId, urls: Vec<PeerUrl>) {
+    pub fn set_fallback_urls(&self, id: MemberId, urls: Vec<PeerUrl>) {
         self.0.peers.set_fallback_addresses(id, urls);
     }
 
     /// Returns the URL at which the peer was last reached, if it is not a listed one.
-    pub(crate) fn discovered_url(&self, id: MemberId) -> Option<PeerUrl> {
+    pub fn discovered_url(&self, id: MemberId) -> Option<PeerUrl> {
         self.0.peers.discovered_address(id)
     }
 }

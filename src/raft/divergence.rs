@@ -39,7 +39,7 @@ pub enum Divergence {
 
 /// Returns whether `id` is the position of a restored state. Its `node` is then a digest of the
 /// snapshot, or 0 if the restoring release did not write one.
-pub(crate) fn is_restored(id: LogId) -> bool {
+pub fn is_restored(id: LogId) -> bool {
     (id.term, id.index) == (0, 1)
 }
 

@@ -15,9 +15,7 @@ use super::{
     StartError,
     type_config::{OpenMembership, encode_membership},
 };
-use crate::storage::Storage;
 use base::{
-    log::{self, Entry, EntryKind, Log},
     proto::{
         care::Stamp,
         command::{Command, ForceNewCluster, command::Operation},
@@ -25,6 +23,8 @@ use base::{
     },
     types::{LogId, MemberId, Vote},
 };
+use raft_log::{Entry, EntryKind, Log};
+use storage::Storage;
 
 /// The result of [`force_new_cluster`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,8 +44,8 @@ pub const FORCED_ENTRIES: u64 = 2;
 /// # Errors
 /// Fails if the log cannot be read or written.
 pub fn force_new_cluster(
-    files: Arc<dyn log::FileSystem>,
-    options: log::Options,
+    files: Arc<dyn raft_log::FileSystem>,
+    options: raft_log::Options,
     storage: &Storage,
     request: ForceNewCluster,
 ) -> Result<Option<ForceResult>, StartError> {
@@ -112,15 +112,14 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::{raft::type_config::decode_membership, storage::Location};
-    use base::{
-        log::{FaultyFs, State},
-        proto::etcdserverpb::Member,
-    };
+    use crate::type_config::decode_membership;
+    use base::proto::etcdserverpb::Member;
+    use raft_log::{FaultyFs, State};
+    use storage::Location;
 
-    fn options() -> log::Options {
+    fn options() -> raft_log::Options {
         let dir = PathBuf::from("/log");
-        log::Options::new(dir, 4096, 0)
+        raft_log::Options::new(dir, 4096, 0)
     }
 
     fn force(files: &FaultyFs, storage: &Storage) -> Option<ForceResult> {

@@ -11,28 +11,28 @@ use super::{
     message::{AppendReply, RemoteError, Reply, Request, SnapshotReply},
     transport::{AppendRequests, Handler, IncomingSnapshot},
 };
-use crate::membership::{Members, Versions};
 use base::{
     proto::etcdserverpb::Member,
     sync::watch,
     types::{ClusterId, MemberId},
 };
+use store::membership::{Members, Versions};
 
 /// Handles an encoded non-Raft request.
 pub(crate) type CallHandler =
     Box<dyn Fn(MemberId, Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>> + Send + Sync>;
 
 /// The [`Handler`] of a running member.
-pub(crate) struct RaftHandler {
-    pub(crate) incoming: RaftService,
-    pub(crate) call: CallHandler,
+pub struct RaftHandler {
+    pub incoming: RaftService,
+    pub call: CallHandler,
     /// The reply to a call that may be delayed.
-    pub(crate) delayed_reply: Option<Bytes>,
-    pub(crate) join: Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>,
-    pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) initial_members: Vec<Member>,
+    pub delayed_reply: Option<Bytes>,
+    pub join: Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>,
+    pub members: watch::Receiver<Arc<Members>>,
+    pub initial_members: Vec<Member>,
     /// The JSON body of `GET /version`.
-    pub(crate) version: Box<dyn Fn(Versions) -> String + Send + Sync>,
+    pub version: Box<dyn Fn(Versions) -> String + Send + Sync>,
 }
 
 impl Handler for RaftHandler {

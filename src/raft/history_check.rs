@@ -27,11 +27,11 @@ use super::{
     message::{AppendRequest, RemoteError},
 };
 use base::{
-    log::LogReader,
     proto::peer::{History, ProcessStart, Reply, Request, reply, request},
     sync::watch,
     types::{LogId, MemberId, Vote},
 };
+use raft_log::LogReader;
 
 /// Timeout for the exchange on a new connection.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The divergence detector of one member. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct HistoryCheck(Arc<Inner>);
+pub struct HistoryCheck(Arc<Inner>);
 
 struct Inner {
     start: ProcessStart,
@@ -187,14 +187,14 @@ impl HistoryCheck {
     }
 
     /// The receiving side of [`HistoryCheck::exchange`].
-    pub(crate) fn respond(&self, from: MemberId, history: History) -> History {
+    pub fn respond(&self, from: MemberId, history: History) -> History {
         let evidence = self.evidence(from);
         self.receive(from, history);
         evidence
     }
 
     /// Runs the exchange on every new connection. Never returns.
-    pub(crate) async fn watch_connections(self) {
+    pub async fn watch_connections(self) {
         loop {
             let connected = self.0.peers.connected_members().into_iter();
             let exchanges = join_all(connected.map(|id| self.exchange(id, EXCHANGE_TIMEOUT))).await;

@@ -22,8 +22,8 @@ use super::{
         vote_from_open, vote_to_open,
     },
 };
-use crate::storage::{Position, Storage};
 use base::{telemetry::METRICS, types::MemberId};
+use storage::{Position, Storage};
 
 /// Handles incoming Raft messages. Cheap to clone.
 #[derive(Clone)]

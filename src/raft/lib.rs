@@ -54,23 +54,23 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 pub use applied::ApplyProgress;
-pub(crate) use apply::decode_entry;
+pub use apply::decode_entry;
 pub use apply::{ApplyEvent, ApplyListener, EntryType, Outcome, ProposalId};
 pub use clock::WallClock;
 pub use divergence::Divergence;
-pub(crate) use divergence::is_restored;
+pub use divergence::is_restored;
 pub use force_new_cluster::{FORCED_ENTRIES, ForceResult, force_new_cluster};
 pub use formats::{Formats, PersistFormat};
 pub use frame::PAYLOAD_BYTES_MAX;
-pub(crate) use handler::RaftHandler;
+pub use handler::RaftHandler;
 pub use incoming::RaftService;
 pub use leadership::Leadership;
-pub(crate) use progress::{LinkProgress, Progress};
+pub use progress::{LinkProgress, Progress};
 pub use proposal::ProposeError;
 pub use read_index::{ReadError, VoteReport};
 pub use start::{FirstElection, RaftDeps, StartError};
 pub use terms::TermIndex;
-pub(crate) use ticks::Ticks;
+pub use ticks::Ticks;
 pub use time_index::RevisionTimeIndex;
 pub use transport::{PeerError, Peers};
 pub use type_config::initial_membership;
@@ -80,7 +80,7 @@ use apply::ApplyHandle;
 pub use base::types::Timing;
 use base::{sync::watch, types::MemberId};
 use election::campaign::Candidacy;
-pub(crate) use election::campaign::Follower;
+pub use election::campaign::Follower;
 pub(crate) use history_check::HistoryCheck;
 use snapshot::outgoing::OutgoingSnapshots;
 use supervisor::{RaftGuard, RaftSupervisor};
@@ -110,14 +110,14 @@ struct Inner {
     history: HistoryCheck,
     contact: leadership::LeaderContact,
     detector: election::failure_detector::FailureDetector,
-    log: base::log::LogReader,
+    log: raft_log::LogReader,
     retention: log_store::BackupRetentionPoint,
     clock: WallClock,
 }
 
 /// Maximum lag, in entries, at which a learner may become a voter without noticeably delaying
 /// commits.
-pub(crate) const PROMOTE_LAG_MAX: u64 = 1024;
+pub const PROMOTE_LAG_MAX: u64 = 1024;
 
 impl Raft {
     pub fn id(&self) -> MemberId {
@@ -156,7 +156,7 @@ impl Raft {
 
     /// Switches to `timing` unless this member leads other voters or a snapshot transfer is in
     /// progress, which the restart would abort. Returns whether `timing` is active.
-    pub(crate) async fn try_set_timing(&self, timing: Timing) -> bool {
+    pub async fn try_set_timing(&self, timing: Timing) -> bool {
         let is_leader = *self.0.leader.borrow() == Some(self.0.id) && self.voters().len() > 1;
         if !is_leader && !self.is_sending_snapshot() && self.0.snapshot_tasks.is_empty() {
             self.restart(timing).await;
@@ -165,7 +165,7 @@ impl Raft {
     }
 
     /// Restarts openraft with `timing` once in-flight calls have completed. New calls wait.
-    pub(crate) async fn restart(&self, timing: Timing) {
+    pub async fn restart(&self, timing: Timing) {
         self.0.supervisor.replace(timing).await;
     }
 
@@ -237,7 +237,7 @@ impl Raft {
     }
 
     /// Returns the checker behind [`Raft::diverged`].
-    pub(crate) fn history(&self) -> &HistoryCheck {
+    pub fn history(&self) -> &HistoryCheck {
         &self.0.history
     }
 
@@ -253,7 +253,7 @@ impl Raft {
     }
 
     /// Returns whether `members` form a quorum.
-    pub(crate) fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
+    pub fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
         let count = |voters: &BTreeSet<u64>| {
             voters.iter().filter(|voter| members.contains(&MemberId(**voter))).count()
         };
@@ -264,12 +264,12 @@ impl Raft {
     }
 
     /// Returns how long this member has been without a leader.
-    pub(crate) fn leaderless_for(&self) -> Duration {
+    pub fn leaderless_for(&self) -> Duration {
         self.0.contact.leaderless_for()
     }
 
     /// Returns whether the membership is a joint configuration.
-    pub(crate) fn is_joint(&self) -> bool {
+    pub fn is_joint(&self) -> bool {
         self.with_metrics(|metrics| {
             metrics.membership_config.membership().get_joint_config().len() > 1
         })
@@ -300,7 +300,7 @@ impl Raft {
 
     /// Returns the members that are close enough to the leader's log to vote. Empty if this member
     /// is not the leader.
-    pub(crate) fn caught_up(&self) -> BTreeSet<MemberId> {
+    pub fn caught_up(&self) -> BTreeSet<MemberId> {
         let (last, matched) =
             self.with_metrics(|metrics| (metrics.last_log_index, matched(metrics)));
         let (last, Some(matched)) = (last.unwrap_or(0), matched) else { return BTreeSet::new() };
@@ -344,7 +344,7 @@ impl Raft {
     /// Raft stops first.
     ///
     /// A member does not wait to apply its own removal, which the remaining members commit.
-    pub(crate) async fn wait_voter_status(&self, id: MemberId, votes: bool) -> Option<()> {
+    pub async fn wait_voter_status(&self, id: MemberId, votes: bool) -> Option<()> {
         self.wait_metrics(|metrics| {
             let (membership, applied) = (&metrics.membership_config, metrics.last_applied.as_ref());
             let is_applied = applied >= membership.log_id().as_ref() || (id == self.0.id && !votes);
@@ -360,7 +360,7 @@ impl Raft {
     ///
     /// # Errors
     /// Fails if this member is not the leader, or another change is in progress.
-    pub(crate) async fn leave_joint(&self) -> Result<(), ChangeError> {
+    pub async fn leave_joint(&self) -> Result<(), ChangeError> {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
@@ -452,12 +452,12 @@ impl Raft {
     }
 
     /// Returns the timer for periodic jobs.
-    pub(crate) fn ticks(&self) -> Ticks {
+    pub fn ticks(&self) -> Ticks {
         self.0.peers.ticks()
     }
 
     /// Returns the peer transport.
-    pub(crate) fn peers(&self) -> &Peers {
+    pub fn peers(&self) -> &Peers {
         &self.0.peers
     }
 

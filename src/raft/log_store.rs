@@ -28,11 +28,9 @@ use super::{
         vote_from_open, vote_to_open,
     },
 };
-use crate::storage::off_thread;
-use base::{
-    log::Log,
-    types::{LogId, Vote},
-};
+use base::types::{LogId, Vote};
+use raft_log::Log;
+use storage::off_thread;
 
 /// Maximum payload bytes per log read, for replication and apply.
 ///
@@ -244,7 +242,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 /// Failpoint predicate. In test builds, `FAILPOINTS=sync-stalled=pause` stops the log writer at a
 /// small entry that contains `stall-sync`.
-fn stalls_sync(entry: &base::log::Entry) -> bool {
+fn stalls_sync(entry: &raft_log::Entry) -> bool {
     entry.payload.len() < 128 && String::from_utf8_lossy(&entry.payload).contains("stall-sync")
 }
 

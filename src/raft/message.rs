@@ -11,10 +11,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use fields::Reader;
 
-use base::{
-    log::Entry,
-    types::{LogId, MemberId, TraceContext, Vote},
-};
+use base::types::{LogId, MemberId, TraceContext, Vote};
+use raft_log::Entry;
 
 /// Any message that can be sent after the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]

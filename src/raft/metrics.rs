@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use crate::state_machine::{ApplyResult, Entry, Payload, Reply, command_info};
 use base::{
     proto::{
         etcdserverpb::{ResponseOp, response_op::Response},
@@ -13,6 +12,7 @@ use base::{
     telemetry::METRICS,
     types::RequestKind,
 };
+use state_machine::{ApplyResult, Entry, Payload, Reply, command_info};
 
 /// Times a batch while it is applied.
 pub(super) struct ApplyTimer {

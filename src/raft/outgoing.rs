@@ -405,15 +405,15 @@ mod tests {
     };
 
     use super::*;
-    use crate::raft::{
+    use crate::{
         PAYLOAD_BYTES_MAX,
         transport::{Identity, Options, PeerFilter, Refusal},
     };
     use base::{
-        log::{self, FaultyFs, Log},
         network::Sockets,
         types::{ClusterId, Vote},
     };
+    use raft_log::{FaultyFs, Log};
 
     struct AllowAll;
 
@@ -440,7 +440,7 @@ mod tests {
         });
         let tracer = EntryTraces::default();
         let (leader, timeout) = (watch::channel(None).1, Duration::from_secs(1));
-        let options = log::Options::new("log", 4096, 0);
+        let options = raft_log::Options::new("log", 4096, 0);
         let (log, _) = Log::open(Arc::new(FaultyFs::new(1)), options).unwrap();
         let history =
             HistoryCheck::new(Default::default(), Default::default(), log.reader(), peers.clone());

@@ -8,38 +8,38 @@ use base::types::MemberId;
 
 /// The state of this member's Raft node at one time.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Progress {
-    pub(crate) leadership: Leadership,
-    pub(crate) voters: BTreeSet<MemberId>,
+pub struct Progress {
+    pub leadership: Leadership,
+    pub voters: BTreeSet<MemberId>,
     /// Time since the leader's last message or, on the leader, since a quorum's last
     /// acknowledgement. Zero on a sole voter.
-    pub(crate) silence: Duration,
+    pub silence: Duration,
     /// Identifies the log write in progress, if any.
-    pub(crate) log_batch: Option<u64>,
+    pub log_batch: Option<u64>,
     /// See [`Raft::queued_log_bytes`].
-    pub(crate) queued_log_bytes: usize,
+    pub queued_log_bytes: usize,
     /// The index of the last entry in the log, which may not be durable yet.
-    pub(crate) last_index: u64,
-    pub(crate) applied: u64,
+    pub last_index: u64,
+    pub applied: u64,
     /// Committed entries are in the local log and wait to be applied.
-    pub(crate) can_apply: bool,
+    pub can_apply: bool,
     /// The highest commit index that a leader has announced. The local log may end before it.
-    pub(crate) committed: u64,
+    pub committed: u64,
 }
 
 /// The state of the control connection to a peer.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LinkProgress {
-    pub(crate) is_connected: bool,
+pub struct LinkProgress {
+    pub is_connected: bool,
     /// Number of messages received from the peer.
-    pub(crate) replies: u64,
+    pub replies: u64,
     /// The typical round-trip time, or zero if it is unknown.
-    pub(crate) round_trip: Duration,
+    pub round_trip: Duration,
 }
 
 impl Raft {
     /// Samples the local progress.
-    pub(crate) fn progress(&self) -> Progress {
+    pub fn progress(&self) -> Progress {
         let leadership = *self.0.leadership.borrow();
         let voters = self.voters();
         let announced = self.with_metrics(|m| m.cluster_committed.as_ref().map(openraft_index));
@@ -65,7 +65,7 @@ impl Raft {
     }
 
     /// Samples the control connection to a peer.
-    pub(crate) fn link_progress(&self, id: MemberId) -> LinkProgress {
+    pub fn link_progress(&self, id: MemberId) -> LinkProgress {
         let peers = &self.0.peers;
         let round_trip = peers.round_trip(id).or_else(|| peers.lowest_round_trip(id));
         LinkProgress {
@@ -76,12 +76,12 @@ impl Raft {
     }
 
     /// Returns the bytes of log entries that wait for an earlier write to complete.
-    pub(crate) fn queued_log_bytes(&self) -> usize {
+    pub fn queued_log_bytes(&self) -> usize {
         self.0.log.queued_bytes()
     }
 
     /// Returns the term of the latest vote, even while that vote waits for the disk.
-    pub(crate) fn latest_term(&self) -> u64 {
+    pub fn latest_term(&self) -> u64 {
         self.0.log.state().vote.map_or(0, |vote| vote.term)
     }
 }

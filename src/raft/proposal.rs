@@ -56,7 +56,7 @@ impl Raft {
 
     /// Proposes a command if this member is the leader in `term`. Returns the log index as soon as
     /// the entry is committed, which may be long before it is applied.
-    pub(crate) async fn commit(&self, term: u64, command: Bytes) -> Result<u64, ProposeError> {
+    pub async fn commit(&self, term: u64, command: Bytes) -> Result<u64, ProposeError> {
         let (responder, committed, result) = ProgressResponder::new();
         let raft = self.acquire().await;
         let write = raft.write(EncodedCommand::new(self.with_timestamp(&command)));
@@ -74,7 +74,7 @@ impl Raft {
     /// Like [`Raft::propose`], but appends nothing unless this member is the leader in `term`.
     /// Returns once openraft has queued the commands, so later submissions follow them in the log.
     /// The returned future resolves to their outcomes.
-    pub(crate) async fn submit(
+    pub async fn submit(
         &self,
         term: u64,
         commands: Vec<Bytes>,

@@ -5,14 +5,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
 use super::{Follower, Raft, snapshot::outgoing::RESUME_WINDOW};
-use base::{
-    log::LogReader,
-    types::{LogId, MemberId},
-};
+use base::types::{LogId, MemberId};
+use raft_log::LogReader;
 
 /// State of the lagging followers as of the last poll.
 #[derive(Default)]
-pub(crate) struct LagTracker(BTreeMap<MemberId, Lag>);
+pub struct LagTracker(BTreeMap<MemberId, Lag>);
 
 struct Lag {
     entries: u64,
@@ -45,17 +43,17 @@ impl LagTracker {
 
 impl Raft {
     /// Returns a read handle to the log.
-    pub(crate) fn log(&self) -> LogReader {
+    pub fn log(&self) -> LogReader {
         self.0.log.clone()
     }
 
     /// Prevents entries after `entry` from being purged, unless a snapshot replaces the log.
-    pub(crate) fn retain_log_after(&self, entry: Option<LogId>) {
+    pub fn retain_log_after(&self, entry: Option<LogId>) {
         self.0.retention.store(entry.map(Arc::new));
     }
 
     /// Returns whether a snapshot is being sent. Its receiver will need the entries that follow.
-    pub(crate) fn is_sending_snapshot(&self) -> bool {
+    pub fn is_sending_snapshot(&self) -> bool {
         self.0.snapshots.is_sending()
     }
 
@@ -65,7 +63,7 @@ impl Raft {
     /// carries state between calls.
     ///
     /// Other disconnected followers get a snapshot when they return.
-    pub(crate) fn is_log_needed(&self, entries: u64, lagging: &mut LagTracker) -> bool {
+    pub fn is_log_needed(&self, entries: u64, lagging: &mut LagTracker) -> bool {
         let mut behind = self.followers().unwrap_or_default();
         behind.retain(|_, follower| follower.lag > entries);
         lagging.need_log(&behind)
@@ -75,13 +73,13 @@ impl Raft {
     }
 
     /// Purges the log up to `upto`, but not beyond the last flush, regardless of lagging followers.
-    pub(crate) async fn purge(&self, upto: u64) {
+    pub async fn purge(&self, upto: u64) {
         // Fails only if Raft has stopped, which is reported elsewhere.
         let _ = self.acquire().await.trigger().purge_log(upto).await;
     }
 
     /// Flushes the state and purges the log up to the applied index, minus the catch-up entries.
-    pub(crate) async fn flush_and_purge(&self) {
+    pub async fn flush_and_purge(&self) {
         // Fails only if Raft has stopped, which is reported elsewhere.
         let _ = self.acquire().await.trigger().snapshot().await;
     }

@@ -118,7 +118,7 @@ impl Raft {
     }
 
     /// Returns this member's current vote, or `None` if Raft has stopped.
-    pub(crate) async fn current_vote(&self) -> Option<VoteReport> {
+    pub async fn current_vote(&self) -> Option<VoteReport> {
         // The metrics could predate a vote granted to another member (invariant 4).
         let vote =
             self.acquire().await.with_raft_state(|state| vote_from_open(state.vote_ref())).await;

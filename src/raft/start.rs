@@ -25,17 +25,15 @@ use super::{
     transport::Peers,
     workers::Workers,
 };
-use crate::{
-    settings::Settings,
-    state_machine::{AuthCache, StateMachine},
-    storage::{self, Storage},
-    watch::WatchHub,
-};
 use base::{
-    log::{self, Log, Writer},
     proto::peer::ProcessStart,
     types::{MemberId, Version, Vote},
 };
+use raft_log::{Log, Writer};
+use settings::Settings;
+use state_machine::{AuthCache, StateMachine};
+use storage::Storage;
+use watch_hub::WatchHub;
 
 /// Dependencies of [`Raft::start`].
 pub struct RaftDeps {
@@ -64,7 +62,7 @@ pub enum StartError {
     #[error("{0}")]
     Storage(#[from] storage::Error),
     #[error("{0}")]
-    Log(#[from] log::Error),
+    Log(#[from] raft_log::Error),
     #[error("cannot listen on {url}: {error}")]
     Bind { url: String, error: io::Error },
     #[error("{0}")]

@@ -38,8 +38,8 @@ use super::{
     outgoing::NetworkFactory, runtime, snapshot::outgoing::OutgoingSnapshots, traces::EntryTraces,
     transport::Peers,
 };
-use crate::settings::Settings;
 use base::{sync::watch, types::MemberId};
+use settings::Settings;
 
 /// Time that an outgoing instance gets to finish in-flight calls. Enough for a slow disk, but short
 /// because new calls are blocked meanwhile.

@@ -73,7 +73,7 @@ impl Raft {
     /// after a leadership transfer. Raising one's own vote is always safe, and the other voters
     /// skip the leader lease, so writes pause for only one voting round. Does not wait for the
     /// election.
-    pub(crate) async fn raise_term(&self, term: u64) {
+    pub async fn raise_term(&self, term: u64) {
         if !self.is_leader() || self.with_metrics(|metrics| metrics.current_term) >= term {
             return;
         }

@@ -6,7 +6,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The common origin of a member's periodic timers. A tick is a multiple of a period after it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ticks(Instant);
+pub struct Ticks(Instant);
 
 impl Default for Ticks {
     fn default() -> Ticks {
@@ -16,7 +16,7 @@ impl Default for Ticks {
 
 impl Ticks {
     /// Returns the first tick after `time`.
-    pub(crate) fn after(self, time: Instant, period: Duration) -> Instant {
+    pub fn after(self, time: Instant, period: Duration) -> Instant {
         let phase = time.duration_since(self.0).as_nanos() % period.as_nanos().max(1);
         time + (period - Duration::from_nanos_u128(phase))
     }
@@ -28,7 +28,7 @@ impl Ticks {
     }
 
     /// Sleeps until [`Ticks::next`].
-    pub(crate) fn sleep(self, period: Duration) -> Sleep {
+    pub fn sleep(self, period: Duration) -> Sleep {
         sleep_until(self.next(period))
     }
 }

@@ -14,7 +14,7 @@ mod document;
 mod error;
 mod error_log;
 mod handler;
-mod handshake;
+pub mod handshake;
 mod http;
 mod incoming;
 mod join;
@@ -239,7 +239,7 @@ impl Peers {
     }
 
     /// Sets further fallback addresses, at which other members have reached the member.
-    pub(crate) fn set_reported_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
+    pub fn set_reported_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
         if let Some(peer) = self.inner.peers().get(&member)
             && peer.addresses.set_reported(addresses)
         {
@@ -248,7 +248,7 @@ impl Peers {
     }
 
     /// Returns the address last used to reach the member, and its advertised addresses.
-    pub(crate) fn known_addresses(&self, member: MemberId) -> Vec<PeerUrl> {
+    pub fn known_addresses(&self, member: MemberId) -> Vec<PeerUrl> {
         self.inner.peers().get(&member).map(|peer| peer.addresses.primary()).unwrap_or_default()
     }
 
@@ -258,7 +258,7 @@ impl Peers {
     }
 
     /// Checks that exactly this member is listening at `url`.
-    pub(crate) async fn probe(&self, member: MemberId, url: &PeerUrl) -> Result<(), PeerError> {
+    pub async fn probe(&self, member: MemberId, url: &PeerUrl) -> Result<(), PeerError> {
         self.inner.dialer(member, Lane::Control, Arc::default()).probe(url).await
     }
 
@@ -281,7 +281,7 @@ impl Peers {
     }
 
     /// Returns the members whose control connection is up.
-    pub(crate) fn connected_members(&self) -> Vec<MemberId> {
+    pub fn connected_members(&self) -> Vec<MemberId> {
         let peers = self.inner.peers();
         let up =
             peers.iter().filter(|(_, peer)| matches!(*peer.link.borrow(), LinkState::Up { .. }));
@@ -305,7 +305,7 @@ impl Peers {
     }
 
     /// Sets whether commits wait for a quorum. Append streams then wait longer for a slow disk.
-    pub(crate) fn set_commit_blocked(&self, is_blocked: bool) {
+    pub fn set_commit_blocked(&self, is_blocked: bool) {
         self.inner.is_commit_blocked.store(is_blocked, Ordering::Relaxed);
     }
 

@@ -12,10 +12,7 @@ use openraft::{
 };
 
 use super::runtime::SeededTokio;
-use base::{
-    log,
-    types::{LogId, MemberId, TraceContext, Vote},
-};
+use base::types::{LogId, MemberId, TraceContext, Vote};
 
 openraft::declare_raft_types!(
     /// Commands are opaque to Raft: encoded once when proposed and decoded when applied.
@@ -82,25 +79,27 @@ pub(crate) fn vote_from_open(vote: &VoteOf<TypeConfig>) -> Vote {
     Vote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
 }
 
-pub(crate) fn entry_from_open(entry: OpenEntry) -> log::Entry {
+pub(crate) fn entry_from_open(entry: OpenEntry) -> raft_log::Entry {
     let id = log_id_from_open(&entry.log_id);
     let (kind, payload) = match entry.payload {
-        EntryPayload::Blank => (log::EntryKind::Blank, Bytes::new()),
-        EntryPayload::Normal(command) => (log::EntryKind::Command, command.bytes),
+        EntryPayload::Blank => (raft_log::EntryKind::Blank, Bytes::new()),
+        EntryPayload::Normal(command) => (raft_log::EntryKind::Command, command.bytes),
         EntryPayload::Membership(membership) => {
-            (log::EntryKind::Membership, encode_membership(&membership))
+            (raft_log::EntryKind::Membership, encode_membership(&membership))
         }
     };
-    log::Entry { id, kind, payload }
+    raft_log::Entry { id, kind, payload }
 }
 
 /// # Errors
 /// Fails if the entry holds a malformed membership.
-pub(crate) fn entry_to_open(entry: log::Entry) -> Result<OpenEntry, BadMembership> {
+pub(crate) fn entry_to_open(entry: raft_log::Entry) -> Result<OpenEntry, BadMembership> {
     let payload = match entry.kind {
-        log::EntryKind::Blank => EntryPayload::Blank,
-        log::EntryKind::Command => EntryPayload::Normal(EncodedCommand::new(entry.payload)),
-        log::EntryKind::Membership => EntryPayload::Membership(decode_membership(entry.payload)?),
+        raft_log::EntryKind::Blank => EntryPayload::Blank,
+        raft_log::EntryKind::Command => EntryPayload::Normal(EncodedCommand::new(entry.payload)),
+        raft_log::EntryKind::Membership => {
+            EntryPayload::Membership(decode_membership(entry.payload)?)
+        }
     };
     Ok(OpenEntry::new(log_id_to_open(entry.id), payload))
 }

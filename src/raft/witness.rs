@@ -12,11 +12,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::{
     Raft, TRANSFER_LAG_MAX, apply::SnapshotData, matched, snapshot::outgoing::OutgoingSnapshot,
 };
-use crate::{
-    membership::{Members, Role},
-    storage::Scope,
-};
 use base::types::{LogId, MemberId};
+use storage::Scope;
+use store::membership::{Members, Role};
 
 const UNPOISONED: &str = "lock is not poisoned";
 
@@ -28,11 +26,11 @@ pub(super) struct Witnesses(RwLock<BTreeSet<MemberId>>);
 pub(super) type Rank = (Option<LogId>, bool, MemberId);
 
 impl Raft {
-    pub(crate) fn set_witnesses(&self, ids: BTreeSet<MemberId>) {
+    pub fn set_witnesses(&self, ids: BTreeSet<MemberId>) {
         *self.0.candidacy.witnesses.0.write().expect(UNPOISONED) = ids;
     }
 
-    pub(crate) fn is_witness(&self, id: MemberId) -> bool {
+    pub fn is_witness(&self, id: MemberId) -> bool {
         self.0.candidacy.witnesses.0.read().expect(UNPOISONED).contains(&id)
     }
 
@@ -41,14 +39,14 @@ impl Raft {
     }
 
     /// Returns the index of the last purged entry.
-    pub(crate) fn purged(&self) -> Option<u64> {
+    pub fn purged(&self) -> Option<u64> {
         let metrics = self.0.supervisor.current().raft.data_metrics();
         metrics.borrow_watched().purged.as_ref().map(super::openraft_index)
     }
 
     /// Waits until this member is the leader and a data-bearing voter has caught up, apart from a
     /// few in-flight entries. Returns that voter, or `None` if Raft stops first.
-    pub(crate) async fn wait_for_transferee(&self) -> Option<MemberId> {
+    pub async fn wait_for_transferee(&self) -> Option<MemberId> {
         self.wait_metrics(|metrics| {
             let last = metrics.last_log_index.unwrap_or(0);
             let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
@@ -69,7 +67,7 @@ impl Raft {
 
     /// Returns the highest committed index that all of `ids` have replicated, or `None` if this
     /// member is not the leader.
-    pub(crate) fn replicated_index(&self, ids: impl IntoIterator<Item = MemberId>) -> Option<u64> {
+    pub fn replicated_index(&self, ids: impl IntoIterator<Item = MemberId>) -> Option<u64> {
         let matched = self.with_metrics(matched)?;
         let others = ids.into_iter().filter(|id| *id != self.0.id);
         let indexes = others.map(|id| matched.get(&id).copied().flatten().unwrap_or(0));

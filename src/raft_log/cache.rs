@@ -130,7 +130,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::{log::EntryKind, types::LogId};
+    use crate::EntryKind;
+    use base::types::LogId;
 
     fn entries(term: u64, indexes: Range<u64>) -> Vec<Entry> {
         let id = |index| LogId { term, node: 1, index };

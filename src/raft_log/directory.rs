@@ -8,7 +8,7 @@ use super::{
     rewrite,
     segment::{self, ActiveSegment, HEADER_BYTES, Header, Position, Segment},
 };
-use crate::encryption::{KeyId, Keyring};
+use base::encryption::{KeyId, Keyring};
 
 /// Minimum number of preallocated spare files. A spare lets a new segment start without waiting for
 /// allocation, and on a full disk, which leaves time to raise an alarm.

@@ -34,6 +34,7 @@
 mod cache;
 mod directory;
 mod extents;
+pub mod fs;
 mod metadata;
 pub mod record;
 mod recovery;
@@ -58,8 +59,9 @@ pub use crate::fs::{
     File, FileSystem, OsFs,
     faulty::{Fault, FaultyFs},
     no_sync::NoSyncFs,
+    stall::StallFs,
 };
-use crate::{
+use base::{
     encryption::{Keyring, UnknownKey},
     types::{LogId, Vote},
 };

@@ -3,7 +3,7 @@
 //! The log handle, the writer and recovery each apply these rules to their own copy.
 
 use super::{Entry, State, record::ENTRY_BYTES_MAX};
-use crate::types::LogId;
+use base::types::LogId;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogMetadata {
@@ -81,7 +81,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::log::EntryKind;
+    use crate::EntryKind;
 
     fn id(index: u64) -> LogId {
         LogId { term: 1, node: 1, index }

@@ -377,10 +377,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{
-        log::{Entry, EntryKind, FaultyFs, Log, Options, State, record::SyncMark, segment},
-        types::{LogId, Vote},
-    };
+    use crate::{Entry, EntryKind, FaultyFs, Log, Options, State, record::SyncMark, segment};
+    use base::types::{LogId, Vote};
 
     /// Generates numbers biased towards boundary values.
     fn number() -> impl Strategy<Value = u64> {

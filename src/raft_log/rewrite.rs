@@ -18,7 +18,7 @@ use super::{
     segment::{HEADER_BYTES, Header, Segment},
     state::stopped_error,
 };
-use crate::encryption::{KeyUsage, Keyring};
+use base::encryption::{KeyUsage, Keyring};
 
 const COPY_EXTENSION: &str = "copy";
 

@@ -2,7 +2,7 @@
 
 /// The level of support for a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub enum Effect {
     Active,
     /// Accepted for etcd compatibility, with a warning that it has no effect.
     Inert,
@@ -15,7 +15,7 @@ pub(crate) enum Effect {
 
 /// A section of `--help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Section {
+pub enum Section {
     Member,
     Clustering,
     Security,
@@ -29,24 +29,24 @@ pub(crate) enum Section {
 }
 
 #[derive(Debug)]
-pub(crate) struct Flag {
-    pub(crate) name: &'static str,
-    pub(crate) section: Section,
-    pub(crate) kind: Kind,
+pub struct Flag {
+    pub name: &'static str,
+    pub section: Section,
+    pub kind: Kind,
     /// The default as etcd prints it, except `${name}.orrery` for the data directory.
-    pub(crate) default: &'static str,
-    pub(crate) effect: Effect,
-    pub(crate) help: &'static str,
+    pub default: &'static str,
+    pub effect: Effect,
+    pub help: &'static str,
 }
 
 impl Flag {
     /// Returns the flag's `ETCD_*` environment variable.
-    pub(crate) fn env_var(&self) -> String {
+    pub fn env_var(&self) -> String {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 }
 
-pub(crate) const fn flag(
+pub const fn flag(
     section: Section,
     name: &'static str,
     kind: Kind,
@@ -59,7 +59,7 @@ pub(crate) const fn flag(
 
 /// The kind of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     Text,
     Bool,
     /// An unsigned 64-bit integer.
@@ -92,7 +92,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// Returns whether the flag may be given without a value, meaning true.
-    pub(crate) fn is_boolean(self) -> bool {
+    pub fn is_boolean(self) -> bool {
         matches!(self, Kind::Bool | Kind::Any)
     }
 }

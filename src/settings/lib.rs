@@ -3,12 +3,12 @@
 //! [`Settings`].
 
 mod flag;
-pub(crate) mod number;
+pub mod number;
 
 use std::time::Duration;
 
 use base::duration;
-pub(crate) use flag::{Effect, Flag, Kind, Section, flag};
+pub use flag::{Effect, Flag, Kind, Section, flag};
 
 /// A type that a setting can have.
 trait Scalar: Default + PartialEq {
@@ -31,7 +31,7 @@ macro_rules! settings {
         }
 
         impl Settings {
-            pub(crate) const FLAGS: &[Flag] = &[$($(
+            pub const FLAGS: &[Flag] = &[$($(
                 flag(
                     Section::$section,
                     {
@@ -49,7 +49,7 @@ macro_rules! settings {
             )*)*];
 
             /// Builds the settings. `text` must return a validated value for each flag.
-            pub(crate) fn read<'a>(text: impl Fn(&str) -> &'a str) -> Settings {
+            pub fn read<'a>(text: impl Fn(&str) -> &'a str) -> Settings {
                 let mut flags = Settings::FLAGS.iter().map(|flag| text(flag.name));
                 Settings {
                     $($($name: value(flags.next(), None$(.or(Some($zero)))?),)*)*

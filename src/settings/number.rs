@@ -1,17 +1,17 @@
 //! Integer and boolean parsing, hand-written to match Go's `flag` package exactly.
 
 /// Go's message for a malformed value.
-pub(crate) const SYNTAX: &str = "parse error";
+pub const SYNTAX: &str = "parse error";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ParseError {
+pub enum ParseError {
     #[error("{SYNTAX}")]
     Syntax,
     #[error("value out of range")]
     Range,
 }
 
-pub(crate) fn bool(text: &str) -> Option<bool> {
+pub fn bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -21,7 +21,7 @@ pub(crate) fn bool(text: &str) -> Option<bool> {
 
 /// Parses an unsigned integer: decimal, or prefixed with `0x`, `0o`, `0b` or `0` (octal). `_` may
 /// separate digits.
-pub(crate) fn uint(text: &str) -> Result<u64, ParseError> {
+pub fn uint(text: &str) -> Result<u64, ParseError> {
     let (digits, radix) = match text.get(..2) {
         Some("0x" | "0X") => (&text[2..], 16),
         Some("0o" | "0O") => (&text[2..], 8),
@@ -38,7 +38,7 @@ pub(crate) fn uint(text: &str) -> Result<u64, ParseError> {
     u64::from_str_radix(&bare, radix).map_err(|_| ParseError::Range)
 }
 
-pub(crate) fn int(text: &str) -> Result<i64, ParseError> {
+pub fn int(text: &str) -> Result<i64, ParseError> {
     match text.strip_prefix('-') {
         Some(digits) => 0i64.checked_sub_unsigned(uint(digits)?).ok_or(ParseError::Range),
         None => {

@@ -25,7 +25,7 @@ const RENEWAL_STREAMS: usize = 32;
 const RENEWALS_PER_STREAM_MIN: usize = 64;
 
 /// The request of a unary RPC.
-pub(crate) trait UnaryRpc: Message + Clone + 'static {
+pub trait UnaryRpc: Message + Clone + 'static {
     const PATH: &'static str;
     type Response: Message + Default + 'static;
 }
@@ -77,19 +77,19 @@ impl UnaryRpc for ClustersListRequest {
 }
 
 /// gRPC path of the Watch RPC.
-pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
+pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// The response stream of an RPC to the source.
-pub(crate) struct ResponseStream<A> {
+pub struct ResponseStream<A> {
     link: Link,
     messages: Streaming<A>,
 }
 
 /// A watch on the source.
-pub(crate) struct SourceWatch(ResponseStream<WatchResponse>);
+pub struct SourceWatch(ResponseStream<WatchResponse>);
 
 /// Returns a request to watch all keys from `start_revision`; 0 means the next revision.
-pub(crate) fn watch_all(start_revision: i64) -> WatchCreateRequest {
+pub fn watch_all(start_revision: i64) -> WatchCreateRequest {
     let (key, range_end) = ("\0".into(), "\0".into());
     WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
 }
@@ -97,13 +97,13 @@ pub(crate) fn watch_all(start_revision: i64) -> WatchCreateRequest {
 impl Link {
     /// Returns the source's cluster ID and current revision. On return, this endpoint has applied
     /// every write acknowledged before the call.
-    pub(crate) async fn head(&self) -> Result<ResponseHeader, Error> {
+    pub async fn head(&self) -> Result<ResponseHeader, Error> {
         Ok(self.call(minimal_read()).await?.header.unwrap_or_default())
     }
 
     /// Returns the source's compact revision if it is above `revision`, which must not be in the
     /// future.
-    pub(crate) async fn compact_rev_above(&self, revision: i64) -> Result<Option<i64>, Error> {
+    pub async fn compact_rev_above(&self, revision: i64) -> Result<Option<i64>, Error> {
         match self.call(RangeRequest { revision, serializable: true, ..minimal_read() }).await {
             Err(error) if error.is_compacted() => {}
             other => return other.map(|_| None),
@@ -121,14 +121,14 @@ impl Link {
         self.timeout(RESPONSE_TIMEOUT, wait).await
     }
 
-    pub(crate) async fn watch(&self, create: WatchCreateRequest) -> Result<SourceWatch, Error> {
+    pub async fn watch(&self, create: WatchCreateRequest) -> Result<SourceWatch, Error> {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = stream::iter([create]).chain(stream::pending());
         Ok(SourceWatch(self.stream(WATCH, requests).await?))
     }
 
     /// Opens a streaming RPC, using the token from the last unary call.
-    pub(crate) async fn stream<Q, A>(
+    pub async fn stream<Q, A>(
         &self,
         path: &'static str,
         requests: impl Stream<Item = Q> + Send + 'static,
@@ -142,13 +142,13 @@ impl Link {
     }
 
     /// Returns the IDs of all leases known to this endpoint, earliest expiry first.
-    pub(crate) async fn leases(&self) -> Result<Vec<i64>, Error> {
+    pub async fn leases(&self) -> Result<Vec<i64>, Error> {
         let resp = self.call(LeaseLeasesRequest {}).await?;
         Ok(resp.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     /// Renews leases and returns their TTLs in seconds, with 0 for an expired lease.
-    pub(crate) async fn renew(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
+    pub async fn renew(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
         let per_stream = ids.len().div_ceil(RENEWAL_STREAMS).max(RENEWALS_PER_STREAM_MIN);
         let streams: Vec<_> =
             ids.chunks(per_stream).map(|batch| self.renew_on_stream(batch.to_vec())).collect();
@@ -169,25 +169,25 @@ impl Link {
 
 impl<A> ResponseStream<A> {
     /// Returns the next response, or `None` at the end of the stream.
-    pub(crate) async fn next(&mut self) -> Result<Option<A>, Error> {
+    pub async fn next(&mut self) -> Result<Option<A>, Error> {
         self.messages.message().await.map_err(|status| self.link.on_error(&status))
     }
 
     /// Like `next`, but treats the end of the stream as an error.
-    pub(crate) async fn expect_next(&mut self) -> Result<A, Error> {
+    pub async fn expect_next(&mut self) -> Result<A, Error> {
         self.next().await?.ok_or_else(|| Error::NoResponse("source closed the stream".to_owned()))
     }
 }
 
 impl SourceWatch {
     /// Like [`SourceWatch::next`], with a timeout.
-    pub(crate) async fn expect_next(&mut self) -> Result<WatchResponse, Error> {
+    pub async fn expect_next(&mut self) -> Result<WatchResponse, Error> {
         self.0.link.clone().timeout(RESPONSE_TIMEOUT, self.next()).await
     }
 
     /// Waits indefinitely for the next response. Fails if the watch is cancelled for any reason
     /// other than compaction.
-    pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
+    pub async fn next(&mut self) -> Result<WatchResponse, Error> {
         let response = self.0.expect_next().await?;
         if response.canceled && response.compact_revision == 0 {
             let reason = response.cancel_reason;

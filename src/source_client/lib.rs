@@ -15,8 +15,8 @@ use arc_swap::ArcSwapOption;
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{sync::Mutex, time::Instant};
 
-pub(crate) use calls::{ResponseStream, SourceWatch, UnaryRpc, WATCH, watch_all};
-pub(crate) use link::{Link, MIGRATION_USER, REAUTH_ERRORS};
+pub use calls::{ResponseStream, SourceWatch, UnaryRpc, WATCH, watch_all};
+pub use link::{Link, MIGRATION_USER, REAUTH_ERRORS};
 
 use base::proto::connect;
 
@@ -25,7 +25,7 @@ const FAILURE_TTL: Duration = Duration::from_millis(100);
 
 /// The endpoints of a source cluster. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct SourceClient {
+pub struct SourceClient {
     links: Arc<[Link]>,
     active: Arc<ArcSwapOption<Link>>,
     /// The last failed search. The lock also serializes searches.
@@ -50,25 +50,25 @@ pub enum Error {
 
 impl Error {
     /// Returns whether the source rejected the request with a message containing `text`.
-    pub(crate) fn has_message(&self, text: &str) -> bool {
+    pub fn has_message(&self, text: &str) -> bool {
         matches!(self, Error::Rejected { message, .. } if message.contains(text))
     }
 
-    pub(crate) fn is_compacted(&self) -> bool {
+    pub fn is_compacted(&self) -> bool {
         self.has_message("required revision has been compacted")
     }
 
-    pub(crate) fn is_lease_not_found(&self) -> bool {
+    pub fn is_lease_not_found(&self) -> bool {
         self.has_message("lease not found")
     }
 
     /// Returns whether the request exceeded the source's `--max-request-bytes` or `--max-txn-ops`.
-    pub(crate) fn exceeds_limits(&self) -> bool {
+    pub fn exceeds_limits(&self) -> bool {
         self.has_message("too many operations") || self.has_message("large")
     }
 
     /// Returns whether the source is too old to support the RPC.
-    pub(crate) fn is_unimplemented(&self) -> bool {
+    pub fn is_unimplemented(&self) -> bool {
         matches!(self, Error::Rejected { code, .. } if *code == tonic::Code::Unimplemented as i32)
     }
 }
@@ -78,7 +78,7 @@ impl SourceClient {
     ///
     /// # Errors
     /// Fails with [`Error::Invalid`] if the settings are unusable.
-    pub(crate) fn new(source: &connect::Source) -> Result<SourceClient, Error> {
+    pub fn new(source: &connect::Source) -> Result<SourceClient, Error> {
         let (dialer, login) = (Arc::new(dial::Dialer::new(source)?), link::Login::new(source));
         let links = source.endpoints.iter().map(|url| Link::new(url, &dialer, &login));
         let links: Arc<[Link]> = links.collect::<Result<_, _>>()?;
@@ -89,7 +89,7 @@ impl SourceClient {
     }
 
     /// Returns one link per endpoint. These links reconnect, so use them only for status requests.
-    pub(crate) fn links(&self) -> &[Link] {
+    pub fn links(&self) -> &[Link] {
         &self.links
     }
 
@@ -98,22 +98,22 @@ impl SourceClient {
     ///
     /// # Errors
     /// Fails with [`Error::Unsent`], listing each endpoint's error.
-    pub(crate) async fn link(&self) -> Result<Link, Error> {
+    pub async fn link(&self) -> Result<Link, Error> {
         self.search(&[], true).await
     }
 
     /// Like `link`, but accepts only a cluster with one of `ids`.
-    pub(crate) async fn link_to(&self, ids: &[u64]) -> Result<Link, Error> {
+    pub async fn link_to(&self, ids: &[u64]) -> Result<Link, Error> {
         self.search(ids, false).await
     }
 
     /// Like `link_to`, but falls back to any cluster that responds.
-    pub(crate) async fn link_preferring(&self, id: u64) -> Result<Link, Error> {
+    pub async fn link_preferring(&self, id: u64) -> Result<Link, Error> {
         self.search(&[id], true).await
     }
 
     /// Returns the last working link, unless it has since failed.
-    pub(crate) fn current(&self) -> Option<Link> {
+    pub fn current(&self) -> Option<Link> {
         self.active.load().as_deref().filter(|link| link.check_usable().is_ok()).cloned()
     }
 

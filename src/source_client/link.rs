@@ -49,11 +49,11 @@ const WINDOW_BYTES: u32 = 16 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// etcd's errors that require the client to authenticate again.
-pub(crate) const REAUTH_ERRORS: [&str; 3] =
+pub const REAUTH_ERRORS: [&str; 3] =
     ["invalid auth token", "user name is empty", "revision of auth store is old"];
 
 /// The user that the leader creates on the source when the configured login would stop working.
-pub(crate) const MIGRATION_USER: &str = "orrery-connection";
+pub const MIGRATION_USER: &str = "orrery-connection";
 
 const CLOSED: &str = "the connection was closed";
 
@@ -62,7 +62,7 @@ type Token = Option<AsciiMetadataValue>;
 
 /// A gRPC channel to one endpoint. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Link(Arc<Inner>);
+pub struct Link(Arc<Inner>);
 
 struct Inner {
     url: PeerUrl,
@@ -148,12 +148,12 @@ impl Link {
         }))
     }
 
-    pub(crate) fn url(&self) -> &PeerUrl {
+    pub fn url(&self) -> &PeerUrl {
         &self.0.url
     }
 
     /// Returns the expiry of the endpoint's last presented certificate, in Unix seconds.
-    pub(crate) fn cert_expiry(&self) -> Option<i64> {
+    pub fn cert_expiry(&self) -> Option<i64> {
         Some(self.0.cert_expiry.load(Ordering::Relaxed)).filter(|expiry| *expiry != 0)
     }
 
@@ -164,7 +164,7 @@ impl Link {
 
     /// # Errors
     /// Fails if an RPC on this link has failed or the link was invalidated.
-    pub(crate) fn check_usable(&self) -> Result<(), Error> {
+    pub fn check_usable(&self) -> Result<(), Error> {
         match self.0.has_failed.load(Ordering::Relaxed) {
             true => Err(Error::Unsent(CLOSED.to_owned())),
             false => Ok(()),
@@ -172,7 +172,7 @@ impl Link {
     }
 
     /// Marks the link as failed, so that the client selects another.
-    pub(crate) fn invalidate(&self) {
+    pub fn invalidate(&self) {
         self.0.has_failed.store(true, Ordering::Relaxed);
         // If the lock is held, a login in progress will replace the token.
         if let Ok(mut token) = self.0.token.try_lock() {
@@ -181,11 +181,11 @@ impl Link {
     }
 
     /// Returns whether the link is proven to lead to the cluster whose data is held locally.
-    pub(crate) fn is_verified(&self) -> bool {
+    pub fn is_verified(&self) -> bool {
         self.0.is_verified.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_verified(&self) {
+    pub fn set_verified(&self) {
         self.0.is_verified.store(true, Ordering::Relaxed);
     }
 
@@ -206,11 +206,11 @@ impl Link {
         Err(format!("{url}: {reason}"))
     }
 
-    pub(crate) async fn call<Q: UnaryRpc>(&self, request: Q) -> Result<Q::Response, Error> {
+    pub async fn call<Q: UnaryRpc>(&self, request: Q) -> Result<Q::Response, Error> {
         self.call_timeout(request, CALL_TIMEOUT).await
     }
 
-    pub(crate) async fn call_timeout<Q: UnaryRpc>(
+    pub async fn call_timeout<Q: UnaryRpc>(
         &self,
         request: Q,
         limit: Duration,

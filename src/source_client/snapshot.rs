@@ -11,11 +11,11 @@ use sha2::{Digest, Sha256};
 use tonic::Streaming;
 
 use super::{Error, Link};
-use crate::storage::{check_free_space, off_thread};
 use base::{
     encryption::ScratchFile,
     proto::etcdserverpb::{SnapshotRequest, SnapshotResponse},
 };
+use storage::{check_free_space, off_thread};
 
 /// Timeout per chunk. An Orrery source writes the entire file before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -32,7 +32,7 @@ impl Link {
     ///
     /// # Errors
     /// The outer error comes from the source, the inner one from the local disk.
-    pub(crate) async fn snapshot(
+    pub async fn snapshot(
         &self,
         dir: &Path,
         progress: impl Fn(u64),

@@ -9,7 +9,6 @@ use super::{
     command::{CommandInfo, Replicated, SpaceUse, State, command_info},
     kv,
 };
-use crate::alarm::{Alarm, Alarms, Kind};
 use base::{
     proto::{
         command::command::Operation,
@@ -22,6 +21,7 @@ use base::{
     },
     types::{MemberId, RequestKind},
 };
+use store::alarm::{Alarm, Alarms, Kind};
 
 /// Rejects operations that an active alarm forbids. As in etcd, this precedes the other checks.
 pub(super) fn check(alarms: &Alarms, operation: &Operation) -> Result<(), Rejection> {

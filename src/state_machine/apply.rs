@@ -7,13 +7,13 @@ use super::{
     migration,
     permission::{self, Authorizer},
 };
-use crate::{
+use base::proto::command::Command;
+use storage::Batch;
+use store::{
     auth::{self, Rules},
     lease,
     mvcc::Events,
-    storage::{self, Batch},
 };
-use base::proto::command::Command;
 
 /// The side effects of a command, other than its row changes.
 pub(super) struct Effects {

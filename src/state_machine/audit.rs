@@ -7,11 +7,7 @@ use super::{
     apply::{self, Effects},
     command::{ApplyScope, CommandInfo, Replicated, State, command_info, command_name},
 };
-use crate::{
-    audit::{self, record::NewRecord},
-    auth, membership,
-    storage::{self, Batch, Rows},
-};
+use audit::record::NewRecord;
 use base::{
     proto::{
         audit::{AuditPosition, AuditRecord, AuditSet},
@@ -22,6 +18,8 @@ use base::{
     },
     types::{Format, Revision},
 };
+use storage::{Batch, Rows};
+use store::{auth, membership};
 
 /// A longer subject, such as the key of a rejected write, is cut.
 const SUBJECT_BYTES_MAX: usize = 1024;

@@ -12,10 +12,6 @@ use super::{
     apply::Effects,
     command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
 };
-use crate::{
-    auth::{Change, ROOT, Rejection, Rules, has_no_password, table},
-    storage::Rows,
-};
 use base::{
     proto::{
         authpb::{Permission, Role, User, UserAddOptions},
@@ -29,6 +25,8 @@ use base::{
     },
     types::RequestKind,
 };
+use storage::Rows;
+use store::auth::{Change, ROOT, Rejection, Rules, has_no_password, table};
 
 impl State<'_, '_> {
     fn auth_enabled(&self) -> bool {

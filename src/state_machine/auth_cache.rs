@@ -5,10 +5,8 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 
 use super::View;
-use crate::{
-    auth::{Rules, table::State},
-    storage::{self, Storage},
-};
+use storage::Storage;
+use store::auth::{Rules, table::State};
 
 /// Caches the active auth rules, so that reads need not load them from the store. Cheap to clone.
 ///
@@ -20,7 +18,7 @@ pub struct AuthCache(Arc<ArcSwapOption<Rules>>);
 
 impl AuthCache {
     /// Must be called before the stored rules change.
-    pub(crate) fn invalidate(&self) {
+    pub fn invalidate(&self) {
         self.0.store(None);
     }
 

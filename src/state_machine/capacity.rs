@@ -5,8 +5,8 @@ use super::{
     apply::Effects,
     command::{ApplyScope, CommandInfo, Replicated, State},
 };
-use crate::membership::table;
 use base::{proto::capacity::CapacitySet, types::Format};
+use store::membership::table;
 
 impl Replicated for CapacitySet {
     const INFO: CommandInfo = CommandInfo {

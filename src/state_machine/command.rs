@@ -10,19 +10,19 @@ use super::{
     prefix_quota::{self, Changes},
     rate_limit::Accounting,
 };
-use crate::{
-    alarm::Alarms,
-    auth::Rules,
-    lease,
-    mvcc::{Head, WriteTxn},
-    storage::Batch,
-};
 use base::{
     proto::{
         command::{Command, command::Operation},
         connect::Standby,
     },
     types::{Format, RequestKind},
+};
+use storage::Batch;
+use store::{
+    alarm::Alarms,
+    auth::Rules,
+    lease,
+    mvcc::{Head, WriteTxn},
 };
 
 /// A command that is replicated through the Raft log.

@@ -8,11 +8,6 @@ use super::{
     command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
     prefix_quota::Changes,
 };
-use crate::{
-    lease,
-    mvcc::{self, Head, LiveKeys, Version, WriteTxn},
-    storage::{self, Caching, KeyList, Rows},
-};
 use base::{
     proto::{
         etcdserverpb::{
@@ -22,6 +17,11 @@ use base::{
         mvccpb::KeyValue,
     },
     types::{KeyRange, LeaseId, RequestKind},
+};
+use storage::{Caching, KeyList, Rows};
+use store::{
+    lease,
+    mvcc::{self, Head, LiveKeys, Version, WriteTxn},
 };
 
 /// Number of keys from which a deletion is written in the background. Smaller ones take a few

@@ -6,13 +6,13 @@ use super::{
     command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
     kv,
 };
-use crate::lease::{self, Lease, TTL_MAX, table};
 use base::{
     proto::etcdserverpb::{
         LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
     },
     types::{LeaseId, RequestKind},
 };
+use store::lease::{self, Lease, TTL_MAX, table};
 
 /// The proposer has already chosen the id and raised the TTL to the minimum.
 impl Replicated for LeaseGrantRequest {

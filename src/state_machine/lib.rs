@@ -15,10 +15,10 @@ mod migration;
 mod mirror;
 mod permission;
 pub mod prefix_quota;
-pub(crate) mod rate_limit;
+pub mod rate_limit;
 mod recovery;
 mod region;
-pub(crate) mod region_policy;
+pub mod region_policy;
 mod txn;
 mod unread;
 mod version;
@@ -29,15 +29,6 @@ mod tests;
 
 use std::sync::Arc;
 
-use crate::{
-    alarm::Alarms,
-    auth as rbac,
-    mvcc::{self, Events, Head},
-    storage::{
-        self, Scope, Storage,
-        metering::{self, Meter, Work},
-    },
-};
 use apply::Effects;
 use audit::Auditing;
 use base::{
@@ -54,14 +45,23 @@ use base::{
 use bytes::Bytes;
 use command::ApplyScope;
 use rate_limit::Accounting;
+use storage::{
+    Scope, Storage,
+    metering::{self, Meter, Work},
+};
+use store::{
+    alarm::Alarms,
+    auth as rbac,
+    mvcc::{self, Events, Head},
+};
 
-pub use crate::storage::Position;
 pub use alarm::{COMPACTION_KEY, txn_takes_space};
 pub use auth_cache::AuthCache;
 pub use command::{CommandInfo, baseline_command, command_info, command_name};
 pub use migration::{REVISION_BUMP, has_data};
 pub use mirror::discard_copy;
 pub use permission::{Authorizer, AuthzError};
+pub use storage::Position;
 pub use view::View;
 
 /// A decoded Raft log entry.
@@ -88,7 +88,7 @@ pub struct ApplyResult {
     pub revision: Revision,
     /// Key events, all at `revision`; empty if the revision did not advance.
     pub events: Events,
-    pub leases: Vec<crate::lease::Change>,
+    pub leases: Vec<store::lease::Change>,
     /// The membership, a cluster-wide setting or the region policy has changed.
     pub members_changed: bool,
     /// The active alarms have changed.
@@ -144,14 +144,14 @@ pub enum Rejection {
     LeaseNotFound(LeaseId),
     LeaseExists(LeaseId),
     LeaseTtlTooLarge(i64),
-    Cluster(crate::membership::Rejection),
+    Cluster(store::membership::Rejection),
     /// A NOSPACE alarm is active.
     NoSpace,
     /// A CORRUPT alarm is active.
     Corrupt,
     Auth(rbac::Rejection),
     Region(base::region::Rejection),
-    Connection(crate::migration::Rejection),
+    Connection(store::migration::Rejection),
     /// The rate limit configuration was changed concurrently.
     RateLimitsChanged,
     /// A prefix quota would be exceeded. `amount` is the quota with its unit.
@@ -200,7 +200,7 @@ impl StateMachine {
         let (position, head) = (snapshot.position()?, Head::read(&snapshot)?);
         let alarms = Alarms::read(&snapshot)?;
         let rules = Arc::new(rbac::Rules::read(&snapshot)?);
-        let standby = crate::migration::standby(&snapshot)?;
+        let standby = store::migration::standby(&snapshot)?;
         let accounting = Accounting::read(&snapshot, head)?;
         let auditing = Auditing::read(&snapshot)?;
         drop(snapshot);
@@ -374,8 +374,8 @@ impl From<Rejection> for ApplyError {
     }
 }
 
-impl From<crate::membership::Rejection> for ApplyError {
-    fn from(rejection: crate::membership::Rejection) -> ApplyError {
+impl From<store::membership::Rejection> for ApplyError {
+    fn from(rejection: store::membership::Rejection) -> ApplyError {
         ApplyError::Rejected(Rejection::Cluster(rejection))
     }
 }

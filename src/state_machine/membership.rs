@@ -8,10 +8,6 @@ use super::{
     command::{CommandInfo, Replicated, State},
     recovery::NewEpoch,
 };
-use crate::{
-    membership::{MemberRow, Members, history, table},
-    storage::Batch,
-};
 use base::{
     proto::{
         care::{HistoryIdentity, history_identity::Origin},
@@ -20,6 +16,8 @@ use base::{
     },
     types::{ClusterId, Format, MemberId, RequestKind},
 };
+use storage::Batch;
+use store::membership::{MemberRow, Members, history, table};
 
 /// Every initial member may propose this; only the first proposal takes effect.
 impl Replicated for Bootstrap {

@@ -5,18 +5,18 @@ use super::{
     apply::Effects,
     command::{ApplyScope, CommandInfo, Replicated, RequiredPermission, State, command_info},
 };
-use crate::{
-    auth, lease,
-    migration::{self, KeyedRequest, Rejection as StandbyError},
-    mvcc::Head,
-    storage::{self, Rows},
-};
 use base::{
     proto::{
         command::command::Operation,
         connect::{ConnectionRemove, ConnectionSet, Stage, StageSet, Standby},
     },
     types::{Format, Revision},
+};
+use storage::Rows;
+use store::{
+    auth, lease,
+    migration::{self, KeyedRequest, Rejection as StandbyError},
+    mvcc::Head,
 };
 
 /// Revision bump for a standby that detaches without the source's last revision. Covers more than a

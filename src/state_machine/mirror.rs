@@ -13,14 +13,6 @@ use super::{
     command::{CommandInfo, Replicated, State},
     kv,
 };
-use crate::{
-    alarm::{Alarms, Kind},
-    auth::{self, Rules},
-    lease::{self, Lease},
-    migration::{self, Rejection as StandbyError},
-    mvcc::{self, Head, WriteTxn},
-    storage::{Batch, tables::Table},
-};
 use base::{
     proto::{
         connect::{
@@ -30,6 +22,14 @@ use base::{
         etcdserverpb::CompactionRequest,
     },
     types::{LeaseId, Revision},
+};
+use storage::{Batch, tables::Table};
+use store::{
+    alarm::{Alarms, Kind},
+    auth::{self, Rules},
+    lease::{self, Lease},
+    migration::{self, Rejection as StandbyError},
+    mvcc::{self, Head, WriteTxn},
 };
 
 impl Replicated for Box<Mirror> {

@@ -7,11 +7,6 @@ use super::{
     ApplyError, Rejection,
     command::{RequiredPermission, command_info},
 };
-use crate::{
-    auth::{Access, AuthInfo, Rules},
-    lease,
-    storage::{self, Rows},
-};
 use base::{
     proto::{
         command::{Command, command::Operation},
@@ -21,6 +16,11 @@ use base::{
         },
     },
     types::{KeyRange, LeaseId},
+};
+use storage::Rows;
+use store::{
+    auth::{Access, AuthInfo, Rules},
+    lease,
 };
 
 /// Number of seeks over a lease's keys that stop at the next permitted range, and so avoid its
@@ -83,7 +83,7 @@ impl<'a> Authorizer<'a> {
     /// Requires root, or a user with the role `name`.
     pub fn role_or_root(&self, name: &str) -> Result<(), AuthzError> {
         let Err(err) = self.root() else { return Ok(()) };
-        let user = crate::auth::table::user(self.rows, self.caller.user)?;
+        let user = store::auth::table::user(self.rows, self.caller.user)?;
         if user.is_some_and(|user| user.roles.iter().any(|role| role == name)) {
             return Ok(());
         }
@@ -172,8 +172,8 @@ pub(super) fn caller(command: &Command) -> Option<AuthInfo<'_>> {
     (!by_member).then_some(AuthInfo { user, auth_revision: *auth_revision })
 }
 
-impl From<crate::auth::Rejection> for AuthzError {
-    fn from(rejection: crate::auth::Rejection) -> AuthzError {
+impl From<store::auth::Rejection> for AuthzError {
+    fn from(rejection: store::auth::Rejection) -> AuthzError {
         AuthzError::Rejected(Rejection::Auth(rejection))
     }
 }

@@ -15,15 +15,6 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{ApplyError, Rejection, View};
-use crate::{
-    membership::Members,
-    migration::prefix::bounds,
-    mvcc::{self, Events, Head, LiveKeys, txn::TxnPath},
-    storage::{
-        Batch, Error, Rows,
-        tables::{MetaKey, Table},
-    },
-};
 use base::{
     proto::{
         etcdserverpb::{PutRequest, TxnRequest, request_op::Request},
@@ -31,6 +22,15 @@ use base::{
         throughput::{BudgetsSet, Limit, LimitUsage, PrefixUsage},
     },
     types::{Format, KeyRange, Revision},
+};
+use storage::{
+    Batch, Error, Rows,
+    tables::{MetaKey, Table},
+};
+use store::{
+    membership::Members,
+    migration::prefix::bounds,
+    mvcc::{self, Events, Head, LiveKeys, txn::TxnPath},
 };
 
 /// Updates to existing keys may exceed the byte quota by 1/N, because Kubernetes updates an object

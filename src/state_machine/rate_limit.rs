@@ -12,19 +12,16 @@ use super::{
     command::{ApplyScope, CommandInfo, Replicated, State},
     prefix_quota,
 };
-use crate::{
-    migration::prefix::bounds,
-    mvcc::Head,
-    storage::{
-        Batch, Error, Rows,
-        metering::{Meter, Segments},
-        tables::{MetaKey, Table},
-    },
-};
 use base::{
     proto::throughput::{Budgets, BudgetsSet, LimitUsage},
     types::Format,
 };
+use storage::{
+    Batch, Error, Rows,
+    metering::{Meter, Segments},
+    tables::{MetaKey, Table},
+};
+use store::{migration::prefix::bounds, mvcc::Head};
 
 /// The active configuration and the apply-time state derived from it.
 #[derive(Clone)]
@@ -84,7 +81,7 @@ impl Accounting {
 }
 
 /// Splits the key space at the bounds of every tenant prefix.
-pub(crate) fn segments(budgets: &Budgets) -> Arc<Segments> {
+pub fn segments(budgets: &Budgets) -> Arc<Segments> {
     let prefixes = budgets.containers.iter().flat_map(|tenant| &tenant.prefixes);
     Arc::new(Segments::new(prefixes.flat_map(|prefix| <[_; 2]>::from(bounds(prefix)))))
 }
@@ -93,7 +90,7 @@ pub(crate) fn segments(budgets: &Budgets) -> Arc<Segments> {
 ///
 /// # Errors
 /// Fails if the store cannot be read.
-pub(crate) fn read(rows: &dyn Rows) -> Result<BudgetsSet, Error> {
+pub fn read(rows: &dyn Rows) -> Result<BudgetsSet, Error> {
     let row = rows.get(Table::Meta, &MetaKey::Budgets.key())?.unwrap_or_default();
     BudgetsSet::decode(row).map_err(|_| Table::Meta.corrupt("rate limits"))
 }

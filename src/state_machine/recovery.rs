@@ -6,14 +6,14 @@
 //! again.
 
 use super::{ApplyError, Compaction, Rejection, region};
-use crate::{
-    membership::{Members, table},
-    mvcc::Head,
-    storage::Batch,
-};
 use base::{
     proto::region::Recovery,
     types::{ClusterId, MemberId, Revision},
+};
+use storage::Batch;
+use store::{
+    membership::{Members, table},
+    mvcc::Head,
 };
 
 /// The id and starting revision of the recovered cluster.

@@ -6,15 +6,13 @@ use super::{
     command::{CommandInfo, Replicated, State},
     region_policy,
 };
-use crate::{
-    membership::{Members, Role},
-    storage::Batch,
-};
 use base::{
     proto::command::AccountSet,
     region::{self, MemberLocation, RegionPolicy, check_locations, check_write_region},
     types::MemberId,
 };
+use storage::Batch;
+use store::membership::{Members, Role};
 
 /// The new version must directly follow the stored one. Member placement is validated only if the
 /// set of regions or the write region changes, so an existing policy stays valid after members

@@ -2,17 +2,17 @@
 
 use prost::Message;
 
-use crate::storage::{
+use base::{proto::region as wire, region::RegionPolicy};
+use storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };
-use base::{proto::region as wire, region::RegionPolicy};
 
 /// Reads the region policy, if one is set.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
-pub(crate) fn read(rows: &dyn Rows) -> Result<Option<RegionPolicy>, Error> {
+pub fn read(rows: &dyn Rows) -> Result<Option<RegionPolicy>, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::RegionPolicy.key())? else { return Ok(None) };
     let message = wire::Account::decode(row.as_ref()).ok();
     let policy = message.and_then(|message| RegionPolicy::from_wire(&message).ok());

@@ -11,11 +11,6 @@ mod standby;
 use bytes::Bytes;
 
 use super::{ApplyResult, Compaction, Entry, Payload, Rejection, Reply, StateMachine, View};
-use crate::{
-    lease::{Change, Lease},
-    membership,
-    storage::{Location, Storage},
-};
 use base::{
     proto::{
         command::{Bootstrap, Command, MemberAdd, MemberPublish, command::Operation},
@@ -31,6 +26,11 @@ use base::{
         mvccpb::{KeyValue, event::EventType},
     },
     types::{ClusterId, LeaseId, LogId, MemberId, Revision},
+};
+use storage::{Location, Storage};
+use store::{
+    lease::{Change, Lease},
+    membership,
 };
 
 /// A state machine on an in-memory store.

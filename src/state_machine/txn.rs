@@ -12,19 +12,17 @@ use super::{
     kv,
     prefix_quota::Changes,
 };
-use crate::{
-    mvcc::{
-        self, Head, WriteTxn,
-        txn::{TxnPath, check_range},
-    },
-    storage::Rows,
-};
 use base::{
     proto::etcdserverpb::{
         RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request,
         response_op::Response,
     },
     types::{KeyRange, RequestKind},
+};
+use storage::Rows;
+use store::mvcc::{
+    self, Head, WriteTxn,
+    txn::{TxnPath, check_range},
 };
 
 /// `alarm.rs` exempts a transaction without puts from NOSPACE.

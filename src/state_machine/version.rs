@@ -6,11 +6,11 @@ use super::{
     apply::Effects,
     command::{CommandInfo, Replicated, State},
 };
-use crate::membership::{self, ClusterTiming, Members, table};
 use base::{
     proto::command::{ClusterVersionSet, DowngradeSet, FormatSet, TimingSet},
     types::{Format, RequestKind, Version},
 };
+use store::membership::{self, ClusterTiming, Members, table};
 
 impl Replicated for ClusterVersionSet {
     const INFO: CommandInfo = CommandInfo::cluster(Some(RequestKind::ClusterVersionSet));
@@ -78,7 +78,7 @@ fn parse(text: &str) -> Result<Version, ApplyError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{membership::Versions, state_machine::tests::Machine};
+    use crate::tests::Machine;
     use base::{
         proto::{
             command::{Bootstrap, ForceNewCluster, Timing, command::Operation},
@@ -86,6 +86,7 @@ mod tests {
         },
         types::{ClusterId, MemberId},
     };
+    use store::membership::Versions;
 
     impl Machine {
         fn members(&self) -> Members {

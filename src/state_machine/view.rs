@@ -3,14 +3,6 @@
 use bytes::Bytes;
 
 use super::{Authorizer, Position, region_policy};
-use crate::{
-    alarm::Alarms,
-    auth::{self, AuthInfo, Rules},
-    lease::{self, Lease},
-    membership::Members,
-    migration, mvcc,
-    storage::{self, Snapshot},
-};
 use base::{
     proto::{
         authpb::{Role, User},
@@ -18,6 +10,14 @@ use base::{
     },
     region::RegionPolicy,
     types::LeaseId,
+};
+use storage::Snapshot;
+use store::{
+    alarm::Alarms,
+    auth::{self, AuthInfo, Rules},
+    lease::{self, Lease},
+    membership::Members,
+    migration, mvcc,
 };
 
 /// A consistent point-in-time view of all replicated state.

@@ -15,7 +15,7 @@ use nix::sys::statvfs::{Statvfs, statvfs};
 /// | log segment | 2 |
 /// | SST file | 1 |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SizeUnit(u64);
+pub struct SizeUnit(u64);
 
 impl SizeUnit {
     /// The unit for disks of 4 GiB or more.
@@ -25,7 +25,7 @@ impl SizeUnit {
     const PER_DISK: u64 = 128;
 
     /// Returns the unit for the disk of `dir`, or of its nearest existing ancestor.
-    pub(crate) fn for_dir(dir: &Path) -> SizeUnit {
+    pub fn for_dir(dir: &Path) -> SizeUnit {
         let total = dir.ancestors().find_map(|dir| total_bytes(dir).ok());
         total.map_or(SizeUnit::MAX, SizeUnit::for_size)
     }
@@ -39,13 +39,13 @@ impl SizeUnit {
     }
 
     /// Returns `count` units in bytes.
-    pub(crate) fn times(self, count: u64) -> u64 {
+    pub fn times(self, count: u64) -> u64 {
         self.0 * count
     }
 
     /// Returns the most that one RocksDB compaction writes before freeing space: 4 level-0 files
     /// plus up to twice the target size of the next level.
-    pub(crate) fn compaction_bytes(self) -> u64 {
+    pub fn compaction_bytes(self) -> u64 {
         self.times(12)
     }
 }
@@ -55,7 +55,7 @@ impl SizeUnit {
 ///
 /// # Errors
 /// Fails with [`io::ErrorKind::StorageFull`], or if the file system cannot be queried.
-pub(crate) fn check_free_space(dir: &Path) -> io::Result<()> {
+pub fn check_free_space(dir: &Path) -> io::Result<()> {
     let disk = statvfs(dir)?;
     match free(&disk) < SizeUnit::for_size(total(&disk)).times(8) {
         true => Err(io::ErrorKind::StorageFull.into()),
@@ -64,18 +64,18 @@ pub(crate) fn check_free_space(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns the free space available to this process.
-pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(free(&statvfs(dir)?))
 }
 
 /// Returns the total size of the file system.
-pub(crate) fn total_bytes(dir: &Path) -> io::Result<u64> {
+pub fn total_bytes(dir: &Path) -> io::Result<u64> {
     Ok(total(&statvfs(dir)?))
 }
 
 /// Returns 1/`parts` of the size of `dir`'s disk, capped at `max_bytes`. Returns `max_bytes` if the
 /// size is unknown or reported as 0.
-pub(crate) fn share_of_disk(dir: &Path, parts: u64, max_bytes: u64) -> u64 {
+pub fn share_of_disk(dir: &Path, parts: u64, max_bytes: u64) -> u64 {
     let total = total_bytes(dir).ok().filter(|bytes| *bytes > 0);
     total.map_or(max_bytes, |total| max_bytes.min(total / parts))
 }

@@ -22,6 +22,8 @@ mod lookups;
 mod memory_budget;
 mod observe;
 mod off_thread;
+#[cfg(any(test, feature = "test-util"))]
+pub mod perf_counters;
 mod raw_iterator;
 mod read_point;
 mod scope;
@@ -63,18 +65,18 @@ pub use bulk_deletion::{BulkDeletion, KeyList};
 pub use column_families::Format;
 pub use cursor::{Cursor, UpperBound};
 pub use directory::is_marked_encrypted;
-pub(crate) use disk_space::{SizeUnit, check_free_space, free_bytes, share_of_disk, total_bytes};
+pub use disk_space::{SizeUnit, check_free_space, free_bytes, share_of_disk, total_bytes};
 pub use encryption::key_usage;
 pub use key_count::{CountGap, KeyChange, KeyCountCache, RangeBoundaries};
 pub use lookups::{Locality, Lookups};
 pub use memory_budget::MemoryBudget;
 pub use observe::observe_writes;
-pub(crate) use off_thread::{join_task, off_thread, spawn_off_thread};
+pub use off_thread::{join_task, off_thread, spawn_off_thread};
 pub use scope::Scope;
 pub use snapshot::Snapshot;
 pub use transfer::{CHUNK_BYTES, Export, Import};
-pub(crate) use verify::take_corruption_flag;
-pub(crate) use yield_cpu::{no_yield_if, yielding};
+pub use verify::take_corruption_flag;
+pub use yield_cpu::{no_yield_if, yielding};
 
 /// A handle to the open store. Cheap to clone.
 #[derive(Clone)]

@@ -95,7 +95,7 @@ impl Snapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Location, Storage};
+    use crate::{Location, Storage};
 
     #[test]
     fn size_in_use_is_exact_whichever_rows_are_deleted() {

@@ -16,7 +16,7 @@ use base::panics;
 /// Runs `work` on the blocking thread pool.
 ///
 /// On a single-threaded runtime it runs inline, which keeps the simulation deterministic.
-pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     if !is_multi_thread() {
         return work();
     }
@@ -27,7 +27,7 @@ pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Sen
 }
 
 /// Returns a task's result or resumes its panic. The task must never be aborted.
-pub(crate) async fn join_task<T>(task: task::JoinHandle<T>) -> T {
+pub async fn join_task<T>(task: task::JoinHandle<T>) -> T {
     match task.await {
         Ok(value) => value,
         Err(error) => match error.try_into_panic() {
@@ -39,7 +39,7 @@ pub(crate) async fn join_task<T>(task: task::JoinHandle<T>) -> T {
 }
 
 /// Spawns a detached future that blocks between awaits, on the same threads as [`off_thread`].
-pub(crate) fn spawn_off_thread(work: impl Future<Output = ()> + Send + 'static) {
+pub fn spawn_off_thread(work: impl Future<Output = ()> + Send + 'static) {
     if is_multi_thread() {
         task::spawn_blocking(move || futures::executor::block_on(work));
     } else {

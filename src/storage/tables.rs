@@ -4,7 +4,7 @@
 //! All ids here are stored on disk and must never change. Integers in keys are big-endian, so that
 //! rows sort numerically; integers in values are LEB128 varints.
 
-use crate::storage::Error;
+use crate::Error;
 use base::types::{LeaseId, LogId, MemberId, Revision, SubRevision};
 
 /// The row format version, stored in `MetaKey::Format`. Stores with another value are rejected.

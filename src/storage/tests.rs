@@ -381,20 +381,6 @@ fn rejects_locked_directory() {
     assert!(matches!(Storage::open(Location::Directory(dir.path())), Err(Error::Files { .. })));
 }
 
-/// Returns the bytes that iterators read on this thread during `work`.
-pub(crate) fn bytes_scanned(work: impl FnOnce()) -> u64 {
-    perf_count(rocksdb::PerfMetric::IterReadBytes, work)
-}
-
-/// Returns the increase of a thread-local RocksDB perf counter during `work`.
-fn perf_count(metric: rocksdb::PerfMetric, work: impl FnOnce()) -> u64 {
-    rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::EnableCount);
-    let mut context = rocksdb::PerfContext::default();
-    context.reset();
-    work();
-    context.metric(metric)
-}
-
 #[test]
 fn reports_write_stall_before_writes_stop() {
     let dir = TempDir::new().unwrap();

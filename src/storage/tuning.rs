@@ -189,7 +189,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::storage::tables::Table;
+    use crate::tables::Table;
     use base::types::Revision;
 
     const KEYS: u32 = 50_000;

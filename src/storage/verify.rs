@@ -28,7 +28,7 @@ pub(super) fn flag_corruption() {
 }
 
 /// Returns whether a read has hit corruption since the last call.
-pub(crate) fn take_corruption_flag() -> bool {
+pub fn take_corruption_flag() -> bool {
     CORRUPTION_SEEN.swap(false, Ordering::Relaxed)
 }
 
@@ -67,7 +67,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::storage::{Location, Rows, tables::Table};
+    use crate::{Location, Rows, tables::Table};
 
     #[test]
     fn scrub_detects_bit_flip_masked_by_cache() {

@@ -29,12 +29,12 @@ thread_local! {
 }
 
 /// Runs `work` on this thread, yielding periodically between the rows it reads.
-pub(crate) fn yielding<T>(work: impl FnOnce() -> T) -> T {
+pub fn yielding<T>(work: impl FnOnce() -> T) -> T {
     with_slice(Some(Instant::now() + SLICE_MIN), work)
 }
 
 /// Runs `work`, suspending yielding if `is_urgent`.
-pub(crate) fn no_yield_if<T>(is_urgent: bool, work: impl FnOnce() -> T) -> T {
+pub fn no_yield_if<T>(is_urgent: bool, work: impl FnOnce() -> T) -> T {
     if is_urgent { with_slice(None, work) } else { work() }
 }
 

@@ -7,11 +7,11 @@ mod table;
 
 use std::collections::BTreeSet;
 
-use crate::storage::{self, Batch, Rows};
 use base::{
     proto::etcdserverpb::{AlarmMember, AlarmType},
     types::MemberId,
 };
+use storage::{Batch, Rows};
 
 /// A raw `AlarmType` value. Clients may activate any value, including ones that only a later etcd
 /// defines.

@@ -10,11 +10,11 @@ mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::storage::{self, Rows};
 use base::{
     proto::{audit::AuditSet, capacity::Capacity, etcdserverpb::Member},
     types::{ClusterId, Format, MemberId, Version},
 };
+use storage::Rows;
 
 pub use base::proto::command::{Labels, Role};
 pub use timing::{ClusterTiming, Retune, TIMING_DEFAULT, TimingInput, recommend_timing};

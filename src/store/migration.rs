@@ -7,11 +7,11 @@ use prost::Message;
 
 pub use prefix::{KeyedRequest, Side};
 
-use crate::storage::{
+use base::proto::connect::{Connection, Standby};
+use storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };
-use base::proto::connect::{Connection, Standby};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Connections {

@@ -17,12 +17,13 @@ mod range;
 mod value_sort;
 mod write_txn;
 
+#[cfg(any(test, feature = "test-util"))]
+pub mod test_store;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use bytes::Bytes;
 
-use crate::storage::{self, Snapshot};
 use base::{
     proto::{
         etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
@@ -30,6 +31,7 @@ use base::{
     },
     types::{KeyRange, Revision},
 };
+use storage::Snapshot;
 
 pub use changed_keys::{ChangedKey, ChangedKeys};
 pub use directory::{Directory, DirectoryEntry};
@@ -97,7 +99,7 @@ impl View {
 
     /// Returns this view with an earlier compact revision. Valid only if nothing above
     /// `compact_rev` had been physically removed when the view was opened.
-    pub(crate) fn with_compact_rev(self, compact_rev: Option<Revision>) -> View {
+    pub fn with_compact_rev(self, compact_rev: Option<Revision>) -> View {
         View { head: Head { compact_rev, ..self.head }, ..self }
     }
 

@@ -18,8 +18,9 @@ use super::{
     WatchHub, event_batch::prev_field, history::History, pinned_view::PinnedView,
     watcher::EVENTS_FIELD,
 };
-use crate::{mvcc, storage::off_thread};
 use base::proto::{SharedEvent, etcdserverpb::WatchResponse, mvccpb::Event};
+use storage::off_thread;
+use store::mvcc;
 
 /// The connection holds two chunks of a stalled stream.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -184,13 +185,13 @@ mod tests {
     use futures::{TryStreamExt, stream};
 
     use super::*;
-    use crate::watch::memory::MemStore;
+    use crate::memory::MemStore;
 
     /// Returns the response for a deletion of large values: complete, and partly deferred.
     fn deletion(store: &MemStore) -> [WatchResponse; 2] {
         let (keys, value) = (["a", "b", "c", "d"], "v".repeat(100_000));
         store.write(&keys.map(|key| (key, Some(&*value))));
-        let [mut whole, mut deferred] = [7; 2].map(|id| crate::watch::watcher::response(id, None));
+        let [mut whole, mut deferred] = [7; 2].map(|id| crate::watcher::response(id, None));
         for event in store.write(&keys.map(|key| (key, None))).unwrap().events.to_vec() {
             let prev = prev_field(&*store.state(), &event).unwrap();
             let view = PinnedView::new(store.state().share());

@@ -5,10 +5,7 @@ use std::{cell::LazyCell, sync::LazyLock};
 use prost::Message;
 use tokio::sync::OnceCell;
 
-use crate::{
-    mvcc::{Error, Events},
-    watch::{history::History, pinned_view::PinnedView},
-};
+use crate::{history::History, pinned_view::PinnedView};
 use base::{
     memory::{self, EventMemory, Pressure},
     proto::{
@@ -17,6 +14,7 @@ use base::{
     },
     types::Revision,
 };
+use store::mvcc::{Error, Events};
 
 /// Approximate encoded size of a delete event without its key.
 const DELETE_EVENT_BYTES: usize = 12;

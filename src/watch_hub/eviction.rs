@@ -148,7 +148,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::watch::memory::MemStore;
+    use crate::memory::MemStore;
 
     #[tokio::test(start_paused = true)]
     async fn closes_only_streams_that_are_not_read() {

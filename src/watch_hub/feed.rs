@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::watch::event_batch::SharedBatch;
+use crate::event_batch::SharedBatch;
 use base::{
     memory::{self, Pressure},
     types::Revision,

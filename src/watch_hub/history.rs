@@ -4,20 +4,18 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
-use crate::{
-    mvcc::{self, Change, View},
-    watch::{event_batch::SharedBatch, retained::SharedView},
-};
+use crate::{event_batch::SharedBatch, retained::SharedView};
 use base::{
     memory::{self, Pressure},
     proto::mvccpb::KeyValue,
     types::{KeyRange, Revision},
 };
+use store::mvcc::{self, Change, View};
 
 /// A point-in-time view of the event history.
 ///
 /// Implemented by the store's [`View`], and by an in-memory list in tests.
-pub(crate) trait History {
+pub trait History {
     /// See [`View::revision`].
     fn revision(&self) -> Revision;
 

@@ -25,8 +25,8 @@ mod eviction;
 mod feed;
 mod history;
 mod key_index;
-#[cfg(test)]
-pub(crate) mod memory;
+#[cfg(any(test, feature = "test-util"))]
+pub mod memory;
 mod metering;
 mod pinned_view;
 mod registry;
@@ -46,24 +46,22 @@ use tokio::sync::Semaphore;
 pub use encoder::EncodeError;
 pub use metering::{Metering, ReplayPermit};
 pub use session::Session;
-pub(crate) use {
-    retained::RetainedHistory, stream::reasons::DUPLICATE_ID, watcher::INVALID_WATCH_ID,
-};
+pub use {retained::RetainedHistory, stream::reasons::DUPLICATE_ID, watcher::INVALID_WATCH_ID};
 
 use crate::{
-    mvcc::{self, Events, View},
-    storage::Storage,
-    watch::{
-        feed::{Feed, FeedLimits, Gap},
-        history::History,
-        registry::{Registry, StreamId},
-        responses::ResponseLimits,
-        stream::Stream,
-    },
+    feed::{Feed, FeedLimits, Gap},
+    history::History,
+    registry::{Registry, StreamId},
+    responses::ResponseLimits,
+    stream::Stream,
 };
-use base::memory::Pressure;
-use base::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
-use base::types::{KeyRange, Revision};
+use base::{
+    memory::Pressure,
+    proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
+    types::{KeyRange, Revision},
+};
+use storage::Storage;
+use store::mvcc::{self, Events, View};
 
 /// All events of one revision.
 #[derive(Clone, Debug)]
@@ -183,7 +181,7 @@ impl WatchHub {
     }
 
     /// Keeps the history of later compactions until the result is dropped.
-    pub(crate) fn retain_history(&self) -> Arc<RetainedHistory> {
+    pub fn retain_history(&self) -> Arc<RetainedHistory> {
         let mut current = self.inner.retained.lock().expect("lock is not poisoned");
         let retained = current.upgrade().unwrap_or_default();
         *current = Arc::downgrade(&retained);
@@ -191,7 +189,7 @@ impl WatchHub {
     }
 
     /// Returns the result of [`WatchHub::retain_history`], if it is still in use.
-    pub(crate) fn retained_history(&self) -> Option<Arc<RetainedHistory>> {
+    pub fn retained_history(&self) -> Option<Arc<RetainedHistory>> {
         self.inner.retained.lock().expect("lock is not poisoned").upgrade()
     }
 

@@ -11,21 +11,19 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 
-use crate::{
-    mvcc::{self, Change},
-    watch::{Batch, LIMITS, Limits, WatchHub, event_batch::key, history::History},
-};
+use crate::{Batch, LIMITS, Limits, WatchHub, event_batch::key, history::History};
 use base::{
     proto::mvccpb::{Event, KeyValue, event::EventType},
     types::{KeyRange, Revision},
 };
+use store::mvcc::{self, Change};
 
 /// An in-memory key space. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct MemStore(Arc<Mutex<MemHistory>>);
+pub struct MemStore(Arc<Mutex<MemHistory>>);
 
 #[derive(Clone, Default)]
-pub(crate) struct MemHistory {
+pub struct MemHistory {
     /// All changes, including compacted ones.
     pub(crate) changes: Vec<Change>,
     current: BTreeMap<Bytes, KeyValue>,
@@ -35,7 +33,7 @@ pub(crate) struct MemHistory {
 }
 
 impl MemStore {
-    pub(crate) fn hub(&self) -> WatchHub {
+    pub fn hub(&self) -> WatchHub {
         self.hub_with(LIMITS)
     }
 
@@ -47,7 +45,7 @@ impl MemStore {
 
     /// Runs one transaction: `Some` puts a key and `None` deletes it. Returns `None` if nothing
     /// changed.
-    pub(crate) fn write(&self, operations: &[(&str, Option<&str>)]) -> Option<Batch> {
+    pub fn write(&self, operations: &[(&str, Option<&str>)]) -> Option<Batch> {
         let mut state = self.state();
         let revision = state.revision().next();
         let mut events = Vec::new();
@@ -61,11 +59,11 @@ impl MemStore {
         Some(Batch { revision, events: events.into() })
     }
 
-    pub(crate) fn compact(&self, rev: Revision) {
+    pub fn compact(&self, rev: Revision) {
         self.state().compact_rev = Some(rev);
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, MemHistory> {
+    pub fn state(&self) -> MutexGuard<'_, MemHistory> {
         self.0.lock().unwrap()
     }
 }

@@ -2,8 +2,8 @@
 
 use futures::future::BoxFuture;
 
-use crate::storage::metering::Meter;
 use base::{proto::etcdserverpb::WatchResponse, types::KeyRange};
+use storage::metering::Meter;
 
 /// Accounts for the work of one stream.
 pub trait Metering: Send + Sync {

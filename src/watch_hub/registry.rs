@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::watch::{
+use crate::{
     Batch,
     event_batch::SharedBatch,
     feed::{Feed, FeedLimits, Gap},

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 
-use crate::watch::{
+use crate::{
     event_batch::{SharedBatch, key},
     key_index::KeyIndex,
     watcher::{Watcher, fragments, response},

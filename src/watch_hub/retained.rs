@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::timeout;
 
-use crate::watch::history::History;
+use crate::history::History;
 use base::{sync::watch, types::Revision};
 
 /// Number of compactions whose history is kept. Each snapshot delays the release of disk space.
@@ -22,14 +22,14 @@ pub(crate) type SharedView = Arc<dyn History + Send + Sync>;
 
 /// The history that was compacted during this value's lifetime.
 #[derive(Default)]
-pub(crate) struct RetainedHistory {
+pub struct RetainedHistory {
     /// Oldest first.
     views: watch::Sender<Vec<SharedView>>,
 }
 
 impl RetainedHistory {
     /// Adds a view of the history before a compaction.
-    pub(crate) fn push(&self, view: impl History + Send + Sync + 'static) {
+    pub fn push(&self, view: impl History + Send + Sync + 'static) {
         self.views.send_modify(|views| {
             if views.len() == VIEWS_MAX {
                 views.remove(0);

@@ -9,17 +9,15 @@ use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
-    mvcc::Error,
-    storage::{metering::measure, off_thread},
-    watch::{
-        Metering, ReplayPermit, RetainedHistory, WatchHub,
-        event_batch::SharedBatch,
-        history::{Chunk, History, HistoryRead},
-        retained::SharedView,
-        stream::{INLINE_LOOKUPS_MAX, Stream},
-    },
+    Metering, ReplayPermit, RetainedHistory, WatchHub,
+    event_batch::SharedBatch,
+    history::{Chunk, History, HistoryRead},
+    retained::SharedView,
+    stream::{INLINE_LOOKUPS_MAX, Stream},
 };
 use base::proto::etcdserverpb::{WatchRequest, WatchResponse};
+use storage::{metering::measure, off_thread};
+use store::mvcc::Error;
 
 /// A client's watch stream. Closed on drop.
 pub struct Session {
@@ -61,7 +59,7 @@ impl Session {
     }
 
     /// Lets watchers start below the compact revision, for as long as `retained` exists.
-    pub(crate) fn resumed(self, retained: Weak<RetainedHistory>) -> Session {
+    pub fn resumed(self, retained: Weak<RetainedHistory>) -> Session {
         Session { retained, ..self }
     }
 
@@ -234,7 +232,7 @@ mod tests {
     use std::{sync::atomic::Ordering, thread};
 
     use super::*;
-    use crate::watch::{Limits, feed::FeedLimits, memory::MemStore, responses::ResponseLimits};
+    use crate::{Limits, feed::FeedLimits, memory::MemStore, responses::ResponseLimits};
     use base::{
         proto::etcdserverpb::{WatchCreateRequest, watch_request::RequestUnion},
         types::Revision,

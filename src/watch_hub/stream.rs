@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::watch::{
+use crate::{
     Subscription,
     event_batch::{SharedBatch, key},
     feed::Gap,
@@ -35,7 +35,7 @@ use base::{
 pub(super) mod reasons {
     pub(super) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
     pub(super) const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-    pub(crate) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+    pub const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 }
 
 /// Watchers at most this many revisions ahead of the scheduled watcher share its read. After a

@@ -4,7 +4,7 @@ use std::mem;
 
 use prost::{Message, encoding};
 
-use crate::watch::event_batch::SharedBatch;
+use crate::event_batch::SharedBatch;
 use base::{
     proto::{
         SharedEvent,
@@ -17,7 +17,7 @@ use base::{
 };
 
 /// The watch id of rejected creates and of stream-wide progress responses.
-pub(crate) const INVALID_WATCH_ID: i64 = -1;
+pub const INVALID_WATCH_ID: i64 = -1;
 
 /// The number of the field `WatchResponse.events`.
 pub(crate) const EVENTS_FIELD: u32 = 11;

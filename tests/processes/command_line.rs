@@ -437,7 +437,7 @@ fn completions_and_man_pages_cover_all_commands() {
         String::from_utf8(output.stdout).unwrap()
     };
     run(&["completion", "--man", "man"]);
-    let usage = server::cli::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
+    let usage = cli::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
     let names = usage.filter_map(|line| line.split(' ').next());
     for name in names.filter(|name| name.starts_with(char::is_lowercase) && *name != "help") {
         assert!(dir.path().join(format!("man/orrery-{name}.1")).exists(), "{name}");

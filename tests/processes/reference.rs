@@ -37,13 +37,13 @@ fn check(name: &str, page: &str) {
 fn flags_page_is_current() {
     let golden = include_str!("../golden/flags.txt").lines();
     let etcd_flags: Vec<_> = golden.filter_map(|line| line.split('\t').next()).collect();
-    check("flags", &server::config::flag_reference(&etcd_flags));
+    check("flags", &cli::config::flag_reference(&etcd_flags));
 }
 
 #[test]
 fn metrics_page_is_current() {
     let mut page = METRICS.to_owned();
-    for (name, family) in server::http::Metrics::descriptors() {
+    for (name, family) in api::http::Metrics::descriptors() {
         let labels: Vec<_> = family.labels.iter().map(|label| format!("`{label}`")).collect();
         let kind = family.kind.as_str();
         page += &format!("| `{name}` | {kind} | {} | {} |\n", labels.join(", "), family.help);
@@ -57,7 +57,7 @@ fn commands_page_is_current() {
     connection.retain(|row| row.contains("[env: "));
     let mut page = format!("{COMMANDS}\n## Connection options\n\n{OPTIONS}{}", connection.concat());
     // The usage lines also name subcommands, which are rejected at the top level.
-    let usage = server::cli::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
+    let usage = cli::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
     let words: BTreeSet<_> = usage.flat_map(str::split_whitespace).collect();
     for name in words.iter().filter(|word| word.starts_with(char::is_lowercase)) {
         page.extend(section(&format!("orrery {name}"), "##", &connection));

@@ -11,11 +11,11 @@ use std::{
 
 use base::{
     encryption::{DataKey, Keyring},
-    log::{Entry, EntryKind, Error, Fault, FaultyFs, Log, Options, State},
     types::{LogId, Vote},
 };
 use bytes::Bytes;
 use futures::{FutureExt, executor::LocalPool, task::LocalSpawnExt};
+use raft_log::{Entry, EntryKind, Error, Fault, FaultyFs, Log, Options, State};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use key_streams::KeyStreams;

@@ -15,13 +15,11 @@ use base::{
 use bytes::Bytes;
 use orrery_model::KeySpace;
 use proptest::prelude::*;
-use server::{
-    mvcc::{
-        self,
-        compaction::{self, Compactor},
-    },
-    state_machine::{ApplyResult, Entry, Payload, Rejection, StateMachine, View},
-    storage::{self, Rows, Scope, Storage, tables::Table},
+use state_machine::{ApplyResult, Entry, Payload, Rejection, StateMachine, View};
+use storage::{Rows, Scope, Storage, tables::Table};
+use store::mvcc::{
+    self,
+    compaction::{self, Compactor},
 };
 use tempfile::TempDir;
 use testkit::directory::crash_copy;

@@ -15,7 +15,8 @@ use base::{
     types::KeyRange,
 };
 use bytes::Bytes;
-use server::{node::Freshness, state_machine::Reply};
+use node::Freshness;
+use state_machine::Reply;
 
 use orrery_model::KeySpace;
 

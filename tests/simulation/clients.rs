@@ -21,11 +21,9 @@ use base::{
     types::LeaseId,
 };
 use bytes::Bytes;
+use node::Freshness;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use server::{
-    node::{self, Freshness},
-    state_machine::{self, Rejection},
-};
+use state_machine::Rejection;
 use tokio::time::{sleep, timeout};
 
 use super::{

@@ -101,8 +101,9 @@ fn invariants_hold_with_witness() {
 fn check_invariants(run: RunFn, seeds: u64) -> Option<Coverage> {
     if let Some(seed) = env_u64("ORRERY_SIM_SEED") {
         if let Ok(filter) = env::var("ORRERY_SIM_LOG") {
-            let log = tracing_subscriber::fmt().with_env_filter(filter).without_time();
-            log.with_ansi(false).init();
+            use tracing_subscriber::{filter::Targets, fmt, prelude::*, registry};
+            let targets: Targets = filter.parse().expect("ORRERY_SIM_LOG");
+            registry().with(fmt::layer().without_time()).with(targets).init();
         }
         let (trace, end) = match run(seed) {
             Ok(report) => (report.trace, Ok(report.coverage)),

@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use base::proto::command::command::Operation;
-use server::node::Role;
+use node::Role;
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout},

@@ -1,6 +1,6 @@
 //! Coverage counters of a simulation run.
 
-use server::node::Freshness;
+use node::Freshness;
 
 use super::history::{HistoryData, Outcome};
 

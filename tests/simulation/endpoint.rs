@@ -18,9 +18,8 @@ use base::{
     },
     types::{LeaseId, MemberId, Revision},
 };
-use server::node::{
-    self, Caller, Freshness, Node, PresentedCredentials, RedirectScope, Redirector, ServingMode,
-};
+use member::{Node, ServingMode};
+use node::{Caller, Freshness, PresentedCredentials, RedirectScope, Redirector};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 

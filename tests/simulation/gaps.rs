@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::proto::{command::command::Operation, etcdserverpb::RangeRequest};
 use futures::future::{join, join_all};
-use server::node::Freshness;
+use node::Freshness;
 use tokio::time::sleep;
 
 use super::{

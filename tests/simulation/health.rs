@@ -13,7 +13,7 @@ use base::proto::{
     health::Condition,
 };
 use futures::future::join_all;
-use server::node::{self, Freshness, Service};
+use node::{Freshness, Service};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{

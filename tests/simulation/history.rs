@@ -13,7 +13,8 @@ use base::proto::{
     etcdserverpb::{RangeRequest, RangeResponse},
     mvccpb::{Event, event::EventType},
 };
-use server::{node::Freshness, state_machine::Reply};
+use node::Freshness;
+use state_machine::Reply;
 
 /// A point in a run: a global sequence number and the simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,7 @@ use base::{
     proto::{command::command::Operation, etcdserverpb::RangeRequest},
     types::Revision,
 };
-use server::node::{Error, Freshness};
+use node::{Error, Freshness};
 
 use super::{
     clients::put,

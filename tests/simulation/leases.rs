@@ -13,7 +13,7 @@ use base::{
     },
     types::LeaseId,
 };
-use server::node::Freshness;
+use node::Freshness;
 use tokio::time::sleep;
 
 use super::{

@@ -1,6 +1,6 @@
 //! Checker for bounded-staleness and session reads.
 
-use server::node::{Freshness, StalenessBound};
+use node::{Freshness, StalenessBound};
 
 use super::history::{HistoryData, Outcome, Read, Timestamp};
 

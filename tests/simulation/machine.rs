@@ -13,18 +13,15 @@ use std::{
 };
 
 use base::{
-    log::{self, Fault, FaultyFs, FileSystem},
     proto::{command::ForceNewCluster, etcdserverpb::Member, region::Recovery},
     types::{ClusterId, Format, Identity, MemberId, Timing},
 };
+use member::{CorruptionConfig, ExitReason, Options, RunningNode, TimingPolicy};
+use node::{HealthState, Labels, Role};
+use raft::Formats;
+use raft_log::{Fault, FaultyFs, FileSystem};
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use server::{
-    node::{
-        CorruptionConfig, ExitReason, HealthState, Labels, Options, Role, RunningNode, TimingPolicy,
-    },
-    raft::Formats,
-    settings::Settings,
-};
+use settings::Settings;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio_util::sync::CancellationToken;
@@ -226,7 +223,7 @@ impl Machine {
             ..Member::default()
         });
         let files: Arc<dyn FileSystem> = match self.bug {
-            Bug::NoSync => Arc::new(log::NoSyncFs(self.files.clone())),
+            Bug::NoSync => Arc::new(raft_log::NoSyncFs(self.files.clone())),
             _ => Arc::new(self.files.clone()),
         };
         let network: Arc<dyn base::network::Network> = match self.bug {
@@ -411,13 +408,13 @@ impl Drop for Machine {
     }
 }
 
-pub(crate) fn log_options() -> log::Options {
+pub(crate) fn log_options() -> raft_log::Options {
     // Small, to exercise segment rotation and reads from disk.
-    log::Options::new("/log", 16 << 10, 4 << 10)
+    raft_log::Options::new("/log", 16 << 10, 4 << 10)
 }
 
 /// Periodically requires the newest format on the leader, as a client using a new feature would.
-async fn require_format_loop(node: server::node::Node, newest: Format) {
+async fn require_format_loop(node: member::Node, newest: Format) {
     loop {
         tokio::time::sleep(Duration::from_secs(4)).await;
         if *node.status.leader().borrow() == Some(node.identity.member) {

@@ -7,7 +7,6 @@ use std::{
 };
 
 use base::{
-    log::{FaultyFs, Log},
     network::{Address, Listener, Network, Stream},
     proto::peer,
     types::LogId,
@@ -15,7 +14,7 @@ use base::{
 use bytes::{Bytes, BytesMut};
 use futures::{executor::block_on, future::BoxFuture};
 use prost::Message as _;
-use server::raft::{
+use raft::{
     PAYLOAD_BYTES_MAX,
     frame::{self, Decoder, Frame},
     message::{
@@ -23,6 +22,7 @@ use server::raft::{
     },
     transport::Lane,
 };
+use raft_log::{FaultyFs, Log};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidirectional, duplex};
 
 use super::{machine::log_options, network::Nic};

@@ -15,7 +15,7 @@ use futures::{
     future::{BoxFuture, ready},
     stream::BoxStream,
 };
-use server::raft::{
+use raft::{
     PAYLOAD_BYTES_MAX,
     message::{AppendReply, AppendRequest, RemoteError, Reply, Request, SnapshotReply},
     transport::{

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use base::{proto::etcdserverpb::RangeRequest, types::Revision};
+use node::{Freshness, StalenessBound};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
-use server::node::{Freshness, StalenessBound};
 use tokio::time::sleep;
 
 use super::{clients::ClientContext, machine::MEMBERS};

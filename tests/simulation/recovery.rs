@@ -6,7 +6,7 @@ use base::proto::{
     etcdserverpb::{PutRequest, RangeRequest},
     region::Recovery,
 };
-use server::node::{Error, Freshness, RecoveryError};
+use node::{Error, Freshness, RecoveryError};
 
 use super::{
     clients::put,

@@ -3,11 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use base::{
-    log::Log,
-    proto::{command::command::Operation, etcdserverpb::RangeRequest},
-};
-use server::node::Freshness;
+use base::proto::{command::command::Operation, etcdserverpb::RangeRequest};
+use node::Freshness;
+use raft_log::Log;
 
 use super::{
     clients::{ClientContext, put},

@@ -14,16 +14,14 @@ use std::{
     time::Duration,
 };
 
-use base::{
-    log::FaultyFs,
-    types::{Format, MemberId, Timing},
-};
+use base::types::{Format, MemberId, Timing};
+use node::Role;
+use raft_log::FaultyFs;
 use rand::{
     Rng, SeedableRng,
     rngs::StdRng,
     seq::{IndexedRandom, SliceRandom},
 };
-use server::node::Role;
 use tokio::runtime::Runtime;
 
 use super::{

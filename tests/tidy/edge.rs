@@ -39,7 +39,7 @@ fn for_each_file(dir: &str, mut check: impl FnMut(&Path, &str)) {
 #[test]
 fn every_http_route_is_admitted_or_declared_public() {
     let mut routes = BTreeSet::new();
-    for_each_file("src/server", |_, code| {
+    for_each_file("src", |_, code| {
         for call in [".route(", ".route_service(", ".nest(", ".nest_service("] {
             let path = |pos: usize| code[pos..].split('"').nth(1).unwrap_or(call).to_owned();
             routes.extend(occurrences(code, call).into_iter().map(path));
@@ -51,7 +51,7 @@ fn every_http_route_is_admitted_or_declared_public() {
 #[test]
 fn services_propose_only_with_permit() {
     let mut callers = Vec::new();
-    for dir in ["src/server/grpc", "src/server/http"] {
+    for dir in ["src/api/grpc", "src/api/http"] {
         for_each_file(dir, |path, code| {
             if code.contains("router.propose(") || code.contains(".proposer") {
                 callers.push(path.display().to_string());
@@ -63,20 +63,23 @@ fn services_propose_only_with_permit() {
 
 #[test]
 fn modules_have_no_import_cycle() {
-    assert_acyclic("grpc", ("lock", "queue"));
+    assert_acyclic("api/grpc", ("lock", "queue"));
     assert_acyclic("cli", ("backup", "history"));
     assert_acyclic("cli/serve", ("member", "identity"));
-    assert_acyclic("config", ("args", "raw"));
+    assert_acyclic("cli/config", ("args", "raw"));
 }
 
 /// The known import of `to` by `from` proves that the scan finds imports in `dir`.
 fn assert_acyclic(dir: &str, (from, to): (&str, &str)) {
-    let root = format!("src/server/{dir}");
-    let parent = std::fs::read_to_string(format!("{root}.rs")).unwrap();
+    let root = format!("src/{dir}");
+    let parent = std::fs::read_to_string(super::module_file(root.as_ref())).unwrap();
     let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for_each_file(&root, |path, code| {
         let module = path.iter().next().unwrap().to_string_lossy().replace(".rs", "");
-        let mut names = segments_after(code, &format!("{}::", dir.rsplit('/').next().unwrap()));
+        let mut names = segments_after(
+            code,
+            &format!("{}::", dir.rsplit_once('/').map_or("crate", |(_, name)| name)),
+        );
         if path.iter().count() == 1 {
             names.extend(segments_after(code, "super::"));
         }

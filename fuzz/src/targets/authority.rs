@@ -7,10 +7,8 @@
 #[path = "../../../tests/processes/gateway/authority/encoder.rs"]
 mod encoder;
 
-#[path = "../../../src/server/http"]
-#[allow(dead_code, reason = "only the filtering is used here")]
 mod server {
-    mod authority;
+    use api::http::authority;
 
     /// Runs the filter over `input` in chunks of `size` bytes.
     pub(super) fn filtered(input: &[u8], size: usize) -> Vec<u8> {

@@ -2,59 +2,15 @@
 //!
 //! If the first byte is even, the rest is XORed onto an encrypted object, which must then be
 //! rejected. Otherwise it describes the objects of a backup. Object names are not authenticated and
-//! may hold any numbers; contents are treated as already decrypted.
+//! may hold any numbers; contents are encrypted with the right key.
 
-#[path = "../../../src/server/backup"]
-#[allow(dead_code, reason = "nothing is written or restored here")]
-mod server {
-    mod encryption;
-    mod entries;
-    mod history;
-    mod inventory;
-    mod name;
-    mod plan;
-    mod replay_range;
-    mod time_lookup;
-    mod timeline;
+use std::{collections::BTreeMap, path::Path};
 
-    pub(super) use self::{history::History, replay_range::RestoreTarget};
-    use self::{name::ObjectName, replay_range::ReplayRange, timeline::BackupTimeline};
-    use crate::stubs::backup::{BackupStore, Error};
-    use base::proto::care::BackupChunk;
-
-    /// Encrypts a log chunk, applies `change` to the ciphertext, and decrypts it.
-    pub(super) fn round_trip(
-        chunk: &BackupChunk,
-        change: impl FnOnce(&mut Vec<u8>),
-    ) -> Option<BackupChunk> {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/token/ec.key");
-        let key = encryption::Keys::read(file.as_ref(), &[]).expect("any long file is a key");
-        let mut object = Vec::from(key.encrypt("name", chunk));
-        change(&mut object);
-        key.decrypt("name", object.into()).ok()
-    }
-
-    /// Reads each timeline as the leader and `orrery backup list` do.
-    pub(super) async fn read_timelines(store: &BackupStore) -> Result<(), Error> {
-        for cluster in BackupTimeline::clusters(store).await? {
-            for timeline in BackupTimeline::list(store, cluster).await? {
-                let _ = (
-                    timeline.end().await,
-                    timeline.ranges().await,
-                    timeline.last_restore_test().await,
-                );
-            }
-        }
-        Ok(())
-    }
-}
-
-use futures::executor::block_on;
 use prost::Message;
 
-use self::server::{History, RestoreTarget};
 use super::Script;
-use crate::{memory, stubs::backup::BackupStore};
+use crate::memory;
+use backup::{BackupStore, BackupTimeline, Error, History, RestoreTarget, encryption::Keys};
 use base::proto::care::{BackupCheckpoint, BackupChunk, BackupEntry, Mark};
 
 /// Script opcodes.
@@ -63,36 +19,45 @@ const DIR: u8 = 1;
 const CHUNK: u8 = 2;
 const TIMELINE: u8 = 3;
 
+/// Any long file is a key.
+const KEY_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/token/ec.key");
+
 const OBJECTS_MAX: usize = 32;
 const MEMORY_BYTES_MAX: usize = 4 << 20;
 
 pub fn run(input: &[u8]) {
     let [mode, rest @ ..] = input else { return };
     memory::bounded(MEMORY_BYTES_MAX, || {
-        if mode % 2 == 0 { fuzz_decrypt(Script(rest)) } else { fuzz_plan(Script(rest)) }
+        if mode % 2 == 0 {
+            return fuzz_decrypt(Script(rest));
+        }
+        // A paused clock skips the backoff after a corrupt object.
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().expect("runtime starts");
+        runtime.block_on(fuzz_plan(Script(rest)));
     });
 }
 
 fn fuzz_decrypt(mut script: Script<'_>) {
-    let (chunk, mut is_changed) = (chunk(1), false);
-    let decrypted = server::round_trip(&chunk, |object| {
-        let original = object.clone();
-        object.resize(object.len().saturating_add_signed(script.byte().cast_signed().into()), 0);
-        object.iter_mut().for_each(|byte| *byte ^= script.byte());
-        is_changed = *object != original;
-    });
-    assert_eq!(decrypted, (!is_changed).then_some(chunk));
+    let keys = Keys::read(Path::new(KEY_FILE), &[]).expect("key file is valid");
+    let original = keys.encrypt("name", &chunk(1));
+    let mut object = original.to_vec();
+    object.resize(object.len().saturating_add_signed(script.byte().cast_signed().into()), 0);
+    object.iter_mut().for_each(|byte| *byte ^= script.byte());
+    let expected = (object == original).then(|| chunk(1));
+    assert_eq!(keys.decrypt("name", object.into()).ok(), expected);
 }
 
-fn fuzz_plan(mut script: Script<'_>) {
+async fn fuzz_plan(mut script: Script<'_>) {
     let (kind, value) = (script.byte(), number(&mut script));
-    let store = objects(script);
-    let _ = block_on(server::read_timelines(&store));
-    let Ok(history) = block_on(History::select(&store, &Default::default())) else { return };
+    let store = BackupStore::in_memory(Path::new(KEY_FILE), objects(script)).await;
+    let store = store.expect("objects are stored");
+    let _ = read_timelines(&store).await;
+    let Ok(history) = History::select(&store, &Default::default()).await else { return };
     let target = match kind % 4 {
         0 => RestoreTarget::Latest,
         1 => {
-            let Ok(coverage) = block_on(history.coverage(value.cast_signed())) else { return };
+            let Ok(coverage) = history.coverage(value.cast_signed()).await else { return };
             let Ok(state) = coverage.state(true, "") else { return };
             assert!(state.unix_ms <= value.cast_signed());
             RestoreTarget::Index(state.index)
@@ -100,13 +65,25 @@ fn fuzz_plan(mut script: Script<'_>) {
         2 => RestoreTarget::Revision(value.cast_signed()),
         _ => RestoreTarget::Index(value),
     };
-    let Ok(plan) = block_on(history.plan(target)) else { return };
+    let Ok(plan) = history.plan(target).await else { return };
     let _ = plan.bytes();
     match target {
         RestoreTarget::Latest => {}
         RestoreTarget::Revision(revision) => assert!(plan.checkpoint.revision <= revision),
         RestoreTarget::Index(index) => assert_eq!(plan.range.end.index, index),
     }
+}
+
+/// Reads each timeline as the leader and `orrery backup list` do.
+async fn read_timelines(store: &BackupStore) -> Result<(), Error> {
+    for cluster in BackupTimeline::clusters(store).await? {
+        for timeline in BackupTimeline::list(store, cluster).await? {
+            let _ = timeline.end().await;
+            let _ = timeline.ranges().await;
+            let _ = timeline.last_restore_test().await;
+        }
+    }
+    Ok(())
 }
 
 /// Returns a small number, or one near the limits of `i64` or `u64`.
@@ -118,20 +95,19 @@ fn number(script: &mut Script<'_>) -> u64 {
     }
 }
 
-fn objects(mut script: Script<'_>) -> BackupStore {
+fn objects(mut script: Script<'_>) -> BTreeMap<String, Vec<u8>> {
     let timeline_at = |unix_ms: u64| format!("{:016x}/{unix_ms}-t1-{:016x}", 1, 2);
-    let (mut store, mut timeline, mut dir) =
-        (BackupStore::default(), timeline_at(0), String::from("x"));
+    let (mut store, mut timeline, mut dir) = (BTreeMap::new(), timeline_at(0), String::from("x"));
     while !script.is_empty() && store.len() < OBJECTS_MAX {
         let step = script.byte() % 4;
         let [first, last, index, revision, unix_ms, bytes] = [(); 6].map(|()| number(&mut script));
         let name = format!("{first:020}-{last}-t1-i{index}-r{revision}-m{unix_ms}-b{bytes}-7");
         let length = script.byte().into();
-        let content = script.bytes(length);
+        let content = script.bytes(length).to_vec();
         match step {
-            CHECKPOINT => store.insert(format!("{timeline}/checkpoints/{name}"), content),
+            CHECKPOINT => drop(store.insert(format!("{timeline}/checkpoints/{name}"), content)),
             DIR => dir = name,
-            CHUNK => store.insert(format!("{timeline}/log/{dir}/{name}"), content),
+            CHUNK => drop(store.insert(format!("{timeline}/log/{dir}/{name}"), content)),
             _ => timeline = timeline_at(unix_ms),
         }
     }

@@ -3,20 +3,10 @@
 //! The input is the index to read after, then a script that writes the files. Records get valid
 //! checksums so that their contents are parsed; other opcodes add raw bytes.
 
-#[path = "../../../src/server/etcd_format"]
-#[allow(dead_code, reason = "only the entries are checked here")]
 mod server {
-    mod wal;
+    use std::path::Path;
 
-    use std::path::{Path, PathBuf};
-
-    /// The variants of the server's error that the reader returns.
-    #[derive(Debug)]
-    enum Error {
-        File { path: PathBuf, error: std::io::Error },
-        Log { path: PathBuf, offset: u64, reason: String },
-        Gap { path: PathBuf, reason: String },
-    }
+    use etcd_format::wal;
 
     /// Returns the entry indexes and the commit index.
     pub(super) fn read(dir: &Path, after: u64) -> Option<(Vec<u64>, u64)> {

@@ -13,18 +13,16 @@ use futures::executor::block_on;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
 use super::{Script, request::assert_round_trip};
-use crate::{
-    memory,
-    raft::{
-        frame::{self, Decoder, Frame, HEADER_BYTES},
-        message::{Message, Reply, Request},
-        transport::handshake::{self, Hello, HelloReply, Lane, MAGIC, Preface, Refusal},
-    },
-};
+use crate::memory;
 use base::{
     network::Stream,
     proto::peer,
     types::{ClusterId, MemberId},
+};
+use raft::{
+    frame::{self, Decoder, Frame, HEADER_BYTES},
+    message::{Message, Reply, Request},
+    transport::handshake::{self, Hello, HelloReply, Lane, MAGIC, Preface, Refusal},
 };
 
 /// Values of the first byte of an input.

@@ -3,12 +3,8 @@
 //! The input is a method, a chunk size and a body. Accepted bodies must round-trip, and a stream
 //! must yield the same requests however it is chunked.
 
-#[path = "../../../src/server/http/gateway"]
-#[allow(dead_code, reason = "no limit is applied here")]
 mod server {
-    mod json;
-    mod normalize;
-
+    use api::http::gateway::json;
     use prost_reflect::MessageDescriptor;
 
     pub(super) fn read(kind: &MessageDescriptor, body: &[u8]) -> Option<Vec<u8>> {
@@ -24,7 +20,7 @@ mod server {
         let (mut objects, mut requests) = (json::JsonSplitter::default(), Vec::new());
         for chunk in body.chunks(size) {
             objects.push(chunk);
-            while let Some(object) = objects.next() {
+            while let Some(object) = objects.next_object() {
                 let Some(request) = read(kind, &object) else { return requests };
                 requests.push(request);
             }

@@ -3,20 +3,6 @@
 //! The first byte selects the meaning of the rest: an edit to a valid token, which must invalidate
 //! it; the header and claims of a correctly signed token; or a DER key.
 
-#[path = "../../../src/server/node/auth"]
-#[allow(dead_code, reason = "error details are unused here")]
-mod server {
-    pub(super) mod jwt;
-
-    pub(super) fn sign(key: &jwt::Jwt) -> Option<String> {
-        key.sign(super::USER, super::AUTH_REVISION)
-    }
-
-    pub(super) fn verify(key: &jwt::Jwt, token: &str) -> Option<(String, u64)> {
-        key.verify(token)
-    }
-}
-
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -28,10 +14,7 @@ use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
 
-use self::server::{
-    jwt::{Files, Jwt},
-    sign, verify,
-};
+use node::auth::{Jwt, JwtFiles as Files};
 
 const USER: &str = "user";
 const AUTH_REVISION: u64 = 7;
@@ -55,7 +38,7 @@ const KEYS: [(&str, &str); 11] = [
 static SIGNED: LazyLock<Vec<(Jwt, String)>> = LazyLock::new(|| {
     let signed = |(method, file): &(&str, &str)| {
         let key = load(method, &fixture(file)).expect("the fixture is a key");
-        let token = sign(&key).expect("not a private key");
+        let token = key.sign(USER, AUTH_REVISION).expect("not a private key");
         (key, token)
     };
     KEYS[..5].iter().map(signed).collect()
@@ -82,14 +65,14 @@ fn fuzz_edit((key, token): &(Jwt, String), edit: &[u8]) {
     let start = usize::from(*pos) * token.len() / 255;
     let end = token.len().min(start + usize::from(*removed));
     let edited = [&token[..start], &String::from_utf8_lossy(inserted), &token[end..]].concat();
-    assert_eq!(verify(key, &edited).is_some(), edited == *token, "{edited}");
+    assert_eq!(key.verify(&edited).is_some(), edited == *token, "{edited}");
 }
 
 fn fuzz_claims(header: &[u8], claims: &[u8]) {
     let text = format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims));
     let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&SECRET, text.as_bytes()));
     let before = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
-    let Some((user, revision)) = verify(&SIGNED[0].0, &format!("{text}.{signature}")) else {
+    let Some((user, revision)) = SIGNED[0].0.verify(&format!("{text}.{signature}")) else {
         return;
     };
     let object = |json| serde_json::from_slice::<Map<_, Value>>(json).expect("invalid JSON");
@@ -107,9 +90,9 @@ fn fuzz_key_file((method, name): (&str, &str), der: &[u8]) {
     let content = pem::encode(&pem::Pem::new(fixture_pem(name).tag(), der));
     fs::write(&path, content).expect("the directory is writable");
     let Some(key) = load(method, &path) else { return };
-    match sign(&key) {
-        Some(token) => assert_eq!(verify(&key, &token), Some((USER.to_owned(), AUTH_REVISION))),
-        None => SIGNED.iter().for_each(|(_, token)| drop(verify(&key, token))),
+    match key.sign(USER, AUTH_REVISION) {
+        Some(token) => assert_eq!(key.verify(&token), Some((USER.to_owned(), AUTH_REVISION))),
+        None => SIGNED.iter().for_each(|(_, token)| drop(key.verify(token))),
     }
 }
 

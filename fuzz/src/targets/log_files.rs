@@ -11,13 +11,11 @@ use futures::executor::block_on;
 
 use super::Script;
 use crate::memory;
-use base::{
-    log::{
-        Entry, EntryKind, FaultyFs, Log, Options, State, Writer,
-        record::{self, RECORD_HEADER_BYTES, Record},
-        segment::{self, HEADER_BYTES, Header},
-    },
-    types::LogId,
+use base::types::LogId;
+use raft_log::{
+    Entry, EntryKind, FaultyFs, Log, Options, State, Writer,
+    record::{self, RECORD_HEADER_BYTES, Record},
+    segment::{self, HEADER_BYTES, Header},
 };
 
 /// Flags in the first input byte.

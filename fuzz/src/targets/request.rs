@@ -5,7 +5,11 @@
 
 mod checked;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use axum::{
     body::Body,
@@ -16,6 +20,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::stream;
+use prometheus_client::registry::Registry;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming, codec::Codec};
@@ -23,17 +28,14 @@ use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt, service_fn};
 
 use super::Script;
-use crate::{
-    grpc::{
-        interceptor::{self, FastPath, Interceptor},
-        method,
-        readiness::Readiness,
-        require_leader::LeaderMonitor,
-        validate,
-    },
-    memory,
-    node::ServingMode,
-    settings::Settings,
+use crate::memory;
+use api::grpc::{
+    Metrics, MetricsLevel,
+    interceptor::{self, FastPath, Interceptor},
+    method,
+    readiness::Readiness,
+    require_leader::LeaderMonitor,
+    validate,
 };
 use base::{
     proto::{
@@ -68,6 +70,8 @@ use base::{
     sync::watch,
     types::MemberId,
 };
+use member::ServingMode;
+use settings::Settings;
 
 /// Flag in the second input byte: the rest is one unframed message, not a raw body.
 pub(crate) const ONE_MESSAGE: u8 = 0x80;
@@ -80,6 +84,9 @@ const MEMORY_PER_BYTE: usize = 64;
 const OPERATION_BYTES: usize = 1024;
 /// Maximum number of operations admitted, as a multiple of `max-txn-ops`.
 const TXN_OPS_FACTOR: usize = 128;
+
+static METRICS: LazyLock<Metrics> =
+    LazyLock::new(|| Metrics::register(&mut Registry::default(), MetricsLevel::Basic));
 
 type Outcome = Result<(), Status>;
 
@@ -103,6 +110,7 @@ pub fn run(input: &[u8]) {
         + MEMORY_PER_BYTE * input.len()
         + OPERATION_BYTES * TXN_OPS_FACTOR * settings.max_txn_ops.min(input.len());
     let path = format!("/{}/{}", method.service, method.name);
+    LazyLock::force(&METRICS);
     memory::bounded(bytes_max, || call(&path, &body, chunk_bytes, settings));
 }
 
@@ -114,7 +122,7 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
             mode: Arc::new(|| ServingMode::Full),
         },
         settings,
-        metrics: Default::default(),
+        metrics: METRICS.clone(),
         authorize: Arc::new(|_, _| Box::pin(std::future::ready(Ok(())))),
         audit: None,
         redirection: None,

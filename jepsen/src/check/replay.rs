@@ -20,7 +20,7 @@ use base::proto::{
     },
 };
 use orrery_model::KeySpace;
-use server::state_machine::Reply;
+use state_machine::Reply;
 
 use super::{CheckResult, Verdict};
 use crate::{

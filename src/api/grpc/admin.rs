@@ -3,27 +3,26 @@
 
 use tonic::{Request, Response, async_trait};
 
-use crate::{
-    grpc::{RpcResult, credentials, header::Header},
-    node::{self, Freshness, Node},
-};
-use base::proto::care::{
-    CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
-    MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse,
-    care_server::{self, CareServer},
-};
+use crate::grpc::{RpcResult, credentials, header::Header};
 use base::{
     proto::{
         audit::{AuditSet, BlameRequest, BlameResponse},
         capacity::{SetCapacityRequest, SetCapacityResponse},
+        care::{
+            CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
+            MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse,
+            care_server::{self, CareServer},
+        },
         encryption::{RotateKeysRequest, RotateKeysResponse},
     },
     types::KeyRange,
 };
+use member::Node;
+use node::Freshness;
 
 pub(crate) struct AdminService {
-    admin: std::sync::Arc<node::Admin>,
-    admission: node::Admission,
+    admin: std::sync::Arc<member::Admin>,
+    admission: member::Admission,
     header: Header,
 }
 

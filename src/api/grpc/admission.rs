@@ -3,11 +3,10 @@
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
-use crate::{
-    grpc::{RpcResult, credentials, validate::Invalid},
-    node::{Admissible, Admission, Error, Permit},
-};
+use crate::grpc::{RpcResult, credentials, validate::Invalid};
 use base::rate_limit::cost::{OpCost, Units};
+use member::{Admissible, Admission, Permit};
+use node::Error;
 
 /// The response header for the cost, named as in Cosmos DB.
 const CHARGE_HEADER: &str = "x-ms-request-charge";

@@ -7,16 +7,12 @@ use futures::{StreamExt, stream};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, async_trait, metadata::MetadataMap};
 
-use crate::{
-    grpc::{
-        RpcResult,
-        admission::{CallAdmission, run_charged, set_cost},
-        kv::{RangeStream, large_response},
-        stats::LoggedKv,
-        status, validate,
-    },
-    mvcc::txn::is_read_only,
-    node::{Charge, Error, Method, Permit, RequestCost, uncancelled},
+use crate::grpc::{
+    RpcResult,
+    admission::{CallAdmission, run_charged, set_cost},
+    kv::{RangeStream, large_response},
+    stats::LoggedKv,
+    status, validate,
 };
 use base::{
     proto::etcdserverpb::{
@@ -26,6 +22,9 @@ use base::{
     },
     rate_limit::cost::{self, OpCost, Units},
 };
+use member::Permit;
+use node::{Charge, Error, Method, RequestCost, uncancelled};
+use store::mvcc::txn::is_read_only;
 
 #[derive(Clone)]
 pub(crate) struct AdmittedKv {

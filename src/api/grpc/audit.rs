@@ -3,10 +3,9 @@
 use axum::{extract::Request, middleware::Next, response::Response};
 use futures::future::BoxFuture;
 
-use crate::{
-    grpc::{credentials, interceptor::CallAudit, method::Method},
-    node::{Admission, on_behalf_of},
-};
+use crate::grpc::{credentials, interceptor::CallAudit, method::Method};
+use member::Admission;
+use node::on_behalf_of;
 
 impl CallAudit for Admission {
     fn takes_events(&self) -> bool {

@@ -6,12 +6,7 @@
 use bytes::Bytes;
 use tonic::{Request, Response, async_trait};
 
-use crate::{
-    auth::Rejection,
-    grpc::{RpcResult, credentials, header::Header, metrics::Proposals},
-    node::{Admission, Authenticator, Error, Freshness, Operation, PresentedCredentials, Reader},
-    state_machine::View,
-};
+use crate::grpc::{RpcResult, credentials, header::Header, metrics::Proposals};
 use base::{
     proto::{
         authpb::{Permission, permission::Type},
@@ -31,6 +26,10 @@ use base::{
     },
     types::Revision,
 };
+use member::Admission;
+use node::{Authenticator, Error, Freshness, Operation, PresentedCredentials, Reader};
+use state_machine::View;
+use store::auth::Rejection;
 
 /// Name of the superuser role.
 const ROOT: &str = "root";

@@ -21,11 +21,10 @@ use self::{
     metadata::{ConsistencyHeaders, LevelName},
     token::Token,
 };
-use crate::{
-    grpc::credentials,
-    node::{Admission, Consistency, Error, Freshness, Node, ReadView, Reader, StatusHandle},
-};
+use crate::grpc::credentials;
 use base::types::{Identity, Level, Revision};
+use member::{Admission, Node, StatusHandle};
+use node::{Consistency, Error, Freshness, ReadView, Reader};
 
 /// Default levels for reads that request none. Unless configured, this is [`Consistency::Strong`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

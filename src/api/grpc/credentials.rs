@@ -5,7 +5,8 @@ use std::{net::SocketAddr, sync::Arc};
 use axum::extract::ConnectInfo;
 use http::{Extensions, HeaderMap};
 
-use crate::{grpc::http_header, node::PresentedCredentials};
+use crate::grpc::http_header;
+use node::PresentedCredentials;
 
 /// Request extension with the name in the connection's verified client certificate.
 #[derive(Clone, Debug)]

@@ -2,14 +2,12 @@
 
 use tonic::{Request, Response, async_trait};
 
-use crate::{
-    grpc::{RpcResult, credentials},
-    node::Node,
-};
+use crate::grpc::{RpcResult, credentials};
 use base::proto::diagnosis::{
     DiagnoseRequest, DiagnoseResponse,
     diagnosis_server::{self, DiagnosisServer},
 };
+use member::Node;
 
 pub(crate) struct DiagnosisService(Node);
 

@@ -3,14 +3,12 @@
 use tonic::Status;
 use tracing::warn;
 
-use crate::{
-    grpc::validate::{self, Invalid},
-    node::Downgrades,
-};
+use crate::grpc::validate::{self, Invalid};
 use base::{
     proto::etcdserverpb::{DowngradeRequest, downgrade_request::DowngradeAction},
     types::Version,
 };
+use node::Downgrades;
 
 /// Executes the action, and returns the cluster version formatted for the response.
 pub(crate) async fn downgrade(

@@ -1,10 +1,11 @@
 //! Response headers: cluster and member id, the term of the applied state, and the revision.
 
-use crate::node::{Error, Freshness, Node, Reader, StatusHandle};
 use base::{
     proto::etcdserverpb::ResponseHeader,
     types::{Identity, Revision},
 };
+use member::{Node, StatusHandle};
+use node::{Error, Freshness, Reader};
 
 /// Builds response headers. The state machine sets only the revision; the gRPC layer adds the rest.
 #[derive(Clone)]

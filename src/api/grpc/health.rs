@@ -7,8 +7,8 @@ use tonic_health::{
     server::{HealthReporter, HealthService},
 };
 
-use crate::node::{HealthMonitor, HealthState};
 use base::proto::health::Condition;
+use node::{HealthMonitor, HealthState};
 
 /// The service name for liveness probes. The empty name reports readiness.
 const LIVENESS: &str = "livez";

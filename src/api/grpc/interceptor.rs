@@ -23,19 +23,17 @@ use tonic::Status;
 
 use self::compression::Encoding;
 pub use self::fast_path::FastPath;
-use crate::{
-    grpc::{
-        Metrics, credentials,
-        deadline::timeout,
-        error::RpcError,
-        method::{self, Access, Method},
-        readiness::Readiness,
-        redirect::{RedirectScope, Redirection, StreamEnd, redirected},
-        require_leader, stats,
-    },
-    node::{self, PresentedCredentials, RequiredRole},
-    settings::Settings,
+use crate::grpc::{
+    Metrics, credentials,
+    deadline::timeout,
+    error::RpcError,
+    method::{self, Access, Method},
+    readiness::Readiness,
+    redirect::{RedirectScope, Redirection, StreamEnd, redirected},
+    require_leader, stats,
 };
+use node::{PresentedCredentials, RequiredRole};
+use settings::Settings;
 
 /// Rejects a caller that lacks the role that an RPC requires.
 pub(crate) type AuthorizeFn = Arc<
@@ -45,7 +43,7 @@ pub(crate) type AuthorizeFn = Arc<
 >;
 
 /// The interceptor's part in auditing.
-pub(crate) trait CallAudit: Send + Sync {
+pub trait CallAudit: Send + Sync {
     /// Returns whether this member logs events.
     fn takes_events(&self) -> bool;
 
@@ -56,21 +54,21 @@ pub(crate) trait CallAudit: Send + Sync {
 /// Resolves with the reason when an RPC must be aborted.
 type AbortSignal = Pin<Box<dyn Future<Output = RpcError> + Send>>;
 
-pub(crate) struct Interceptor {
-    pub(crate) readiness: Readiness,
-    pub(crate) settings: Settings,
-    pub(crate) metrics: Metrics,
-    pub(crate) authorize: AuthorizeFn,
+pub struct Interceptor {
+    pub readiness: Readiness,
+    pub settings: Settings,
+    pub metrics: Metrics,
+    pub authorize: AuthorizeFn,
     /// `None` in tests without a member.
-    pub(crate) audit: Option<Box<dyn CallAudit>>,
+    pub audit: Option<Box<dyn CallAudit>>,
     /// `None` if redirection is turned off.
-    pub(crate) redirection: Option<Redirection>,
+    pub redirection: Option<Redirection>,
     /// Aborts long-lived RPCs, which would otherwise block shutdown forever.
-    pub(crate) stopping: CancellationToken,
+    pub stopping: CancellationToken,
 }
 
 /// The axum middleware function.
-pub(crate) async fn intercept(
+pub async fn intercept(
     State(this): State<Arc<Interceptor>>,
     request: Request,
     next: Next,

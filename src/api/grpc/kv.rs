@@ -18,25 +18,15 @@ use self::{
     range_stream::Chunks,
     write_response::Reads,
 };
-use crate::{
-    grpc::{
-        RpcResult,
-        consistency::{ReadMetadata, ReadPolicy, ReadRequirement},
-        credentials,
-        header::Header,
-        metrics::Proposals,
-        offload,
-        readiness::Readiness,
-        validate,
-    },
-    migration::Side,
-    mvcc::{self, txn::is_serializable},
-    node::{
-        Admission, Error, Freshness, Permit, PresentedCredentials, ReadView, Reader, RequestRouter,
-        spans,
-    },
-    settings::Settings,
-    state_machine::View,
+use crate::grpc::{
+    RpcResult,
+    consistency::{ReadMetadata, ReadPolicy, ReadRequirement},
+    credentials,
+    header::Header,
+    metrics::Proposals,
+    offload,
+    readiness::Readiness,
+    validate,
 };
 use base::{
     proto::etcdserverpb::{
@@ -46,9 +36,18 @@ use base::{
     telemetry::METRICS,
     types::{RequestKind, Revision},
 };
+use member::{Admission, Permit};
+use migration::RequestRouter;
+use node::{Error, Freshness, PresentedCredentials, ReadView, Reader, spans};
+use settings::Settings;
+use state_machine::View;
+use store::{
+    migration::Side,
+    mvcc::{self, txn::is_serializable},
+};
 
 pub(crate) use point_reads::PointReads;
-pub(crate) use range_stream::RangeStream;
+pub use range_stream::RangeStream;
 
 #[derive(Clone)]
 pub(crate) struct Kv {

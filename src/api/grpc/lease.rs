@@ -7,18 +7,13 @@ use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use crate::{
-    auth::Access,
-    grpc::{
-        RpcResult,
-        admission::{CallAdmission, run_charged},
-        credentials,
-        header::Header,
-        metrics::Proposals,
-        validate,
-    },
-    node::{Error, Freshness, Node, PresentedCredentials, Reader, RequestRouter},
-    state_machine::Authorizer,
+use crate::grpc::{
+    RpcResult,
+    admission::{CallAdmission, run_charged},
+    credentials,
+    header::Header,
+    metrics::Proposals,
+    validate,
 };
 use base::{
     proto::etcdserverpb::{
@@ -30,6 +25,11 @@ use base::{
     telemetry::METRICS,
     types::LeaseId,
 };
+use member::Node;
+use migration::RequestRouter;
+use node::{Error, Freshness, PresentedCredentials, Reader};
+use state_machine::Authorizer;
+use store::auth::Access;
 
 #[derive(Clone)]
 pub(crate) struct Lease {

@@ -10,10 +10,7 @@ use bytes::Bytes;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
-use crate::{
-    grpc::{admission::set_cost, admitted_kv::AdmittedKv, kv::Kv, lease::Lease},
-    node::{Node, Permit, WatchHub, WatchSession},
-};
+use crate::grpc::{admission::set_cost, admitted_kv::AdmittedKv, kv::Kv, lease::Lease};
 use base::{
     proto::etcdserverpb::{
         DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, RangeRequest, RangeResponse,
@@ -22,6 +19,8 @@ use base::{
     },
     rate_limit::cost::Units,
 };
+use member::{Node, Permit};
+use node::{WatchHub, WatchSession};
 
 type AdmittedTxn = (Permit, Request<TxnRequest>);
 
@@ -113,10 +112,7 @@ impl Client {
     }
 
     /// Tells the audit log that the caller observes `keys`, until the result is dropped.
-    pub(crate) async fn note_observer(
-        &self,
-        keys: RangeRequest,
-    ) -> Option<crate::node::AuditedWatch> {
+    pub(crate) async fn note_observer(&self, keys: RangeRequest) -> Option<node::AuditedWatch> {
         let creds = super::credentials::extract(&self.request(()));
         let range = base::types::KeyRange::from_wire(keys.key, keys.range_end);
         self.kv().admission.note_watch(&creds, "Observe", &range).await

@@ -7,16 +7,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, async_trait};
 use tracing::{info, warn};
 
-use crate::{
-    alarm::{Alarm, Kind},
-    grpc::{
-        RpcResult, credentials, downgrade::downgrade, header::Header, metrics::Proposals,
-        offload::offload, snapshot, version,
-    },
-    node::{
-        self, Admission, Downgrades, Error, Freshness, Membership, Node, Quota, Reader,
-        RequiredRole, SnapshotExporter, StatusHandle,
-    },
+use crate::grpc::{
+    RpcResult, credentials, downgrade::downgrade, header::Header, metrics::Proposals,
+    offload::offload, snapshot, version,
 };
 use base::{
     proto::etcdserverpb::{
@@ -28,6 +21,9 @@ use base::{
     telemetry::METRICS,
     types::{MemberId, Revision, Version},
 };
+use member::{Admission, Membership, Node, StatusHandle};
+use node::{Downgrades, Error, Freshness, Quota, Reader, RequiredRole, SnapshotExporter};
+use store::alarm::{Alarm, Kind};
 
 /// Maximum time that Snapshot waits for previously acknowledged writes to be applied.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
@@ -40,7 +36,7 @@ pub(crate) struct Maintenance {
     proposals: Proposals,
     quota: Quota,
     exporter: SnapshotExporter,
-    router: node::RequestRouter,
+    router: migration::RequestRouter,
     admission: Admission,
     header: Header,
 }
@@ -150,7 +146,7 @@ impl maintenance_server::Maintenance for Maintenance {
 }
 
 /// Builds the response, except for its header.
-fn status_response(status: &node::Status) -> StatusResponse {
+fn status_response(status: &member::Status) -> StatusResponse {
     let no_leader = || Status::from(Error::NoLeader).message().to_owned();
     let no_leader = status.leader.is_none().then(no_leader);
     let alarms = status.alarms.iter().map(format_alarm);
@@ -195,11 +191,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{membership::Versions, storage::Sizes};
+    use storage::Sizes;
+    use store::membership::Versions;
 
     #[test]
     fn status_reports_member_state_and_missing_leader() {
-        let status = node::Status {
+        let status = member::Status {
             leader: None,
             term: 7,
             committed_index: 12,
@@ -226,12 +223,12 @@ mod tests {
             downgrade_info: Some(DowngradeInfo::default()),
         };
         assert_eq!(status_response(&status), expected);
-        let with_leader = node::Status { leader: Some(MemberId(9)), ..status };
+        let with_leader = member::Status { leader: Some(MemberId(9)), ..status };
         let expected = StatusResponse { leader: 9, errors: Vec::new(), ..expected };
         assert_eq!(status_response(&with_leader), expected);
         let target = Version::parse("3.6");
         let versions = Versions { cluster: target, downgrade: target };
-        let downgrading = node::Status { versions, ..with_leader };
+        let downgrading = member::Status { versions, ..with_leader };
         let info = DowngradeInfo { enabled: true, target_version: "3.6.0".to_owned() };
         let storage_version = "3.6.0".to_owned();
         let expected = StatusResponse { storage_version, downgrade_info: Some(info), ..expected };

@@ -2,10 +2,7 @@
 
 use tonic::{Request, Response, async_trait};
 
-use crate::{
-    grpc::{RpcResult, credentials, header::Header, validate},
-    node::{Admission, Membership, RequiredRole},
-};
+use crate::grpc::{RpcResult, credentials, header::Header, validate};
 use base::{
     proto::etcdserverpb::{
         MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -14,6 +11,8 @@ use base::{
     },
     types::MemberId,
 };
+use member::{Admission, Membership};
+use node::RequiredRole;
 
 pub(crate) struct Cluster {
     pub(crate) membership: Membership,

@@ -1,6 +1,6 @@
 //! The table of gRPC methods: name, streaming kind, learner support and required access.
 
-use crate::node::RequiredRole;
+use node::RequiredRole;
 
 /// The streaming kind of a method, as in the `grpc_type` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,9 +58,9 @@ pub(crate) enum Access {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Method {
-    pub(crate) service: &'static str,
-    pub(crate) name: &'static str,
+pub struct Method {
+    pub service: &'static str,
+    pub name: &'static str,
     pub(crate) kind: Kind,
     pub(crate) learner: Learner,
     pub(crate) access: Access,
@@ -164,7 +164,7 @@ const CARE: &str = "orrery.Care";
 const DIAGNOSIS: &str = "orrery.Diagnosis";
 const HEALTH: &str = "grpc.health.v1.Health";
 
-pub(crate) const ALL: &[Method] = &[
+pub const ALL: &[Method] = &[
     method(KV, "Range", Kind::Unary, Access::Dynamic).on_learner(Learner::PerRequest),
     method(KV, "RangeStream", Kind::ServerStream, Access::Dynamic),
     method(KV, "Put", Kind::Unary, Access::Dynamic),

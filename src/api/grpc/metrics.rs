@@ -7,16 +7,15 @@ use std::{sync::Arc, time::Instant};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tonic::Code;
 
-use crate::{
-    grpc::method,
-    node::{Error, Node, Operation, Permit, RequestRouter},
-    source_client,
-};
+use crate::grpc::method;
 use base::{
     metrics,
     telemetry::{Family, Histogram, Registrar},
 };
 pub(crate) use clients::ClientVersions;
+use member::{Node, Permit};
+use migration::RequestRouter;
+use node::{Error, Operation};
 
 /// The `grpc_code` label values, in numeric order.
 const CODES: [&str; 17] = [

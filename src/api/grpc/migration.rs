@@ -2,19 +2,17 @@
 
 use tonic::{Request, Response, async_trait};
 
-use crate::{
-    grpc::{RpcResult, header::Header},
-    node::{self, Node},
-};
+use crate::grpc::{RpcResult, header::Header};
 use base::proto::connect::{
     ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest, ClustersResponse,
     ClustersSwitchRequest,
     clusters_server::{self, ClustersServer},
     migration_request::Action,
 };
+use member::Node;
 
 pub(crate) struct MigrationService {
-    migrations: node::Migrations,
+    migrations: migration::Migrations,
     header: Header,
 }
 

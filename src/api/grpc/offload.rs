@@ -17,12 +17,10 @@ use tokio::{sync::Semaphore, task::JoinHandle, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
-use crate::{
-    grpc::status,
-    mvcc,
-    node::{self, Meter, measure, yielding},
-};
+use crate::grpc::status;
 use base::memory::Reservation;
+use node::{Meter, measure, yielding};
+use store::mvcc;
 
 /// Response size above which encoding costs more than a thread handoff.
 const LARGE_BYTES: usize = 256 << 10;

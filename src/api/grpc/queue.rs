@@ -8,10 +8,7 @@ use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::Status;
 
-use crate::{
-    grpc::local_client::Client,
-    node::{self, WatchSession},
-};
+use crate::grpc::local_client::Client;
 use base::proto::{
     SharedEvent,
     etcdserverpb::{
@@ -25,6 +22,7 @@ use base::proto::{
     },
     mvccpb::{KeyValue, event::EventType},
 };
+use node::WatchSession;
 
 /// TTL of the lease granted to a caller that supplies none. As in etcd it is not kept alive, so a
 /// caller that needs longer must supply its own.
@@ -270,8 +268,8 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::watch::memory::MemStore;
     use base::types::Revision;
+    use watch_hub::memory::MemStore;
 
     #[test]
     fn formats_lease_as_signed_hex() {

@@ -2,14 +2,12 @@
 
 use tonic::{Request, Response, async_trait};
 
-use crate::{
-    grpc::{RpcResult, header::Header},
-    node::{self, Node},
-};
+use crate::grpc::{RpcResult, header::Header};
 use base::proto::throughput::{
     BudgetsSet, ThroughputResponse, ThroughputShowRequest,
     throughput_server::{self, ThroughputServer},
 };
+use member::Node;
 
 pub(crate) struct RateLimitService {
     limiter: node::RateLimiter,

@@ -5,15 +5,13 @@ use std::{sync::Arc, time::Duration};
 use http::HeaderMap;
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    grpc::{
-        error::RpcError,
-        http_header,
-        method::{Learner, Method},
-        require_leader::{self, LeaderMonitor},
-    },
-    node::ServingMode,
+use crate::grpc::{
+    error::RpcError,
+    http_header,
+    method::{Learner, Method},
+    require_leader::{self, LeaderMonitor},
 };
+use member::ServingMode;
 
 /// How long an RPC waits for a starting member: etcd's default request timeout.
 const START_TIMEOUT: Duration = Duration::from_secs(7);
@@ -21,9 +19,9 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Checks RPCs against the member's serving mode and leader state.
 #[derive(Clone)]
-pub(crate) struct Readiness {
-    pub(crate) leadership: LeaderMonitor,
-    pub(crate) mode: Arc<dyn Fn() -> ServingMode + Send + Sync>,
+pub struct Readiness {
+    pub leadership: LeaderMonitor,
+    pub mode: Arc<dyn Fn() -> ServingMode + Send + Sync>,
 }
 
 impl Readiness {

@@ -13,16 +13,15 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use self::ended_watches::EndedWatches;
-pub(crate) use crate::node::{RedirectScope, redirected};
-use crate::{
-    grpc::{
-        credentials, deadline, http_header,
-        method::{Method, RedirectKind},
-        require_leader,
-    },
-    node::{HealthState, Node, Redirector, Service, StatusHandle},
+use crate::grpc::{
+    credentials, deadline, http_header,
+    method::{Method, RedirectKind},
+    require_leader,
 };
 use base::{proto::health::Condition, telemetry::METRICS};
+use member::{Node, StatusHandle};
+use node::{HealthState, Redirector, Service};
+pub(crate) use node::{RedirectScope, redirected};
 
 /// Least time for which a degraded member serves a new stream.
 const NEW_STREAM_TIME: Duration = Duration::from_millis(50);
@@ -45,7 +44,7 @@ impl EndNotice {
 }
 
 /// Redirection for the gRPC services.
-pub(crate) struct Redirection {
+pub struct Redirection {
     redirector: Redirector,
     status: StatusHandle,
     ended_watches: Arc<EndedWatches>,

@@ -2,19 +2,17 @@
 
 use tonic::{Request, Response, async_trait};
 
-use crate::{
-    grpc::{RpcResult, credentials, header::Header},
-    node::{self, Admission, Node, QuorumRecovery},
-};
+use crate::grpc::{RpcResult, credentials, header::Header};
 use base::proto::region::{
     Account, RegionsChangeResponse, RegionsConfigureRequest, RegionsFailoverRequest,
     RegionsForceRecoverRequest, RegionsForceRecoverResponse, RegionsOfflineRequest,
     RegionsOnlineRequest, RegionsSetPrioritiesRequest, RegionsShowRequest, RegionsShowResponse,
     regions_server::{self, RegionsServer},
 };
+use member::{Admission, Node, QuorumRecovery};
 
 pub(crate) struct Regions {
-    regions: node::Regions,
+    regions: member::Regions,
     recovery: QuorumRecovery,
     admission: Admission,
     header: Header,

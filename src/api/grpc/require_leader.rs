@@ -16,14 +16,14 @@ pub(crate) const GRACE_ELECTIONS: u32 = 3;
 
 /// Tracks whether this member has a leader.
 #[derive(Clone)]
-pub(crate) struct LeaderMonitor {
+pub struct LeaderMonitor {
     leader: watch::Receiver<Option<MemberId>>,
     /// Returns the active election timeout.
     election_timeout: Arc<dyn Fn() -> Duration + Send + Sync>,
 }
 
 impl LeaderMonitor {
-    pub(crate) fn new(
+    pub fn new(
         leader: watch::Receiver<Option<MemberId>>,
         election_timeout: impl Fn() -> Duration + Send + Sync + 'static,
     ) -> LeaderMonitor {

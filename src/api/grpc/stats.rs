@@ -11,15 +11,10 @@ use prost::Message;
 use tonic::{Request, Response};
 use tracing::{debug, warn};
 
-use crate::{
-    grpc::{
-        RpcResult,
-        credentials::remote,
-        kv::{Kv, large_response},
-    },
-    mvcc::txn::is_read_only,
-    node::{Permit, RedirectScope},
-    settings::Settings,
+use crate::grpc::{
+    RpcResult,
+    credentials::remote,
+    kv::{Kv, large_response},
 };
 use base::{
     proto::etcdserverpb::{
@@ -29,6 +24,10 @@ use base::{
     },
     telemetry,
 };
+use member::Permit;
+use node::RedirectScope;
+use settings::Settings;
+use store::mvcc::txn::is_read_only;
 
 pub(crate) const KV: &str = "etcdserverpb.KV";
 

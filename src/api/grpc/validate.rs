@@ -7,7 +7,6 @@ mod overlap;
 
 use prost::{Message, length_delimiter_len};
 
-use crate::{lease, settings::Settings};
 use base::{
     proto::etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
@@ -17,6 +16,8 @@ use base::{
     },
     types::Version,
 };
+use settings::Settings;
+use store::lease;
 
 /// Maximum transaction nesting. Each level is 2 messages deep, and the decoder's limit of 100 also
 /// applies when the transaction is read from the log inside its command. An accepted transaction
@@ -32,7 +33,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 1 + 3 + 1 + 9;
 
 /// A validation error, independent of the store's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Invalid {
+pub enum Invalid {
     EmptyKey,
     /// An empty operation in a transaction. etcd reports it as "key not found".
     EmptyOperation,
@@ -58,7 +59,7 @@ pub(crate) enum Invalid {
     UnknownMethod,
 }
 
-pub(crate) fn range(request: &RangeRequest) -> Result<(), Invalid> {
+pub fn range(request: &RangeRequest) -> Result<(), Invalid> {
     if request.key.is_empty() {
         return Err(Invalid::EmptyKey);
     }
@@ -71,7 +72,7 @@ pub(crate) fn range(request: &RangeRequest) -> Result<(), Invalid> {
 }
 
 /// Streaming requires ascending key order and no revision filters.
-pub(crate) fn range_stream(request: &RangeRequest) -> Result<(), Invalid> {
+pub fn range_stream(request: &RangeRequest) -> Result<(), Invalid> {
     range(request)?;
     // As in etcd, a target without an order is accepted.
     match (request.sort_order(), request.sort_target()) {
@@ -90,40 +91,37 @@ pub(crate) fn range_stream(request: &RangeRequest) -> Result<(), Invalid> {
     Ok(())
 }
 
-pub(crate) fn put(request: &PutRequest, settings: &Settings) -> Result<(), Invalid> {
+pub fn put(request: &PutRequest, settings: &Settings) -> Result<(), Invalid> {
     put_fields(request)?;
     size(request, settings)
 }
 
-pub(crate) fn delete_range(
-    request: &DeleteRangeRequest,
-    settings: &Settings,
-) -> Result<(), Invalid> {
+pub fn delete_range(request: &DeleteRangeRequest, settings: &Settings) -> Result<(), Invalid> {
     delete_range_fields(request)?;
     size(request, settings)
 }
 
 /// Does not check the [`size`], which is limited only for transactions that go through the log.
-pub(crate) fn txn(request: &TxnRequest, settings: &Settings) -> Result<(), Invalid> {
+pub fn txn(request: &TxnRequest, settings: &Settings) -> Result<(), Invalid> {
     txn_fields(request, settings.max_txn_ops, NESTED_MAX)?;
     overlap::check(&request.success)?;
     overlap::check(&request.failure)
 }
 
 /// Accepts any revision; the store checks it.
-pub(crate) fn compact(request: &CompactionRequest, settings: &Settings) -> Result<(), Invalid> {
+pub fn compact(request: &CompactionRequest, settings: &Settings) -> Result<(), Invalid> {
     size(request, settings)
 }
 
 /// Accepts TTLs below the minimum, even negative ones. The proposer raises them.
-pub(crate) fn lease_grant(request: &LeaseGrantRequest) -> Result<(), Invalid> {
+pub fn lease_grant(request: &LeaseGrantRequest) -> Result<(), Invalid> {
     match u64::try_from(request.ttl) {
         Ok(secs) if secs > lease::TTL_MAX.as_secs() => Err(Invalid::LeaseTtlTooLarge),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-pub(crate) fn lease_revoke(request: &LeaseRevokeRequest) -> Result<(), Invalid> {
+pub fn lease_revoke(request: &LeaseRevokeRequest) -> Result<(), Invalid> {
     if request.id == 0 { Err(Invalid::NoLease) } else { Ok(()) }
 }
 
@@ -132,7 +130,7 @@ pub(crate) fn downgrade_target(version: &str) -> Result<Version, Invalid> {
 }
 
 /// Returns the URLs as they are stored: trimmed and sorted.
-pub(crate) fn member_urls(urls: &[String]) -> Result<Vec<String>, Invalid> {
+pub fn member_urls(urls: &[String]) -> Result<Vec<String>, Invalid> {
     let mut urls: Vec<String> = urls.iter().map(|url| url.trim().to_owned()).collect();
     if urls.is_empty() || !urls.iter().all(|url| is_member_url(url)) {
         return Err(Invalid::MemberUrls);

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{
-    Stream, StreamExt,
+    Stream, StreamExt, TryStreamExt,
     future::OptionFuture,
     stream::{self, BoxStream},
 };
@@ -27,13 +27,8 @@ use tokio::time::{self, Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use self::{audited::AuditedWatchers, body::EncodedResponses, split_stream::SplitStream};
-use crate::{
-    grpc::{consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status},
-    migration::Side,
-    node::{
-        self, Admission, AuditedWatch, Node, PresentedCredentials, Reader, RequestRouter, WatchHub,
-        WatchSession,
-    },
+use crate::grpc::{
+    consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status,
 };
 use base::{
     proto::etcdserverpb::{
@@ -44,6 +39,10 @@ use base::{
     telemetry::{METRICS, WatchSendKind},
     types::KeyRange,
 };
+use member::{Admission, Node};
+use migration::RequestRouter;
+use node::{AuditedWatch, PresentedCredentials, Reader, WatchHub, WatchSession};
+use store::migration::Side;
 
 /// Minimum progress notification interval, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -119,7 +118,9 @@ impl watch_server::Watch for Watch {
         let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
         let responses = responses((session, split), request.into_inner(), triggers, fill, admit);
         let mut response = Response::new(stream::empty().boxed());
-        response.extensions_mut().insert(EncodedResponses::new(self.hub.encode(responses.boxed())));
+        let chunks = self.hub.encode(responses.map_err(super::status::WatchStatus).boxed());
+        let chunks = chunks.map_err(|status| status.0).boxed();
+        response.extensions_mut().insert(EncodedResponses::new(chunks));
         Ok(response)
     }
 }
@@ -314,7 +315,7 @@ mod tests {
     use futures::{SinkExt, channel::mpsc};
 
     use super::*;
-    use crate::watch::memory::MemStore;
+    use watch_hub::memory::MemStore;
 
     type Requests = mpsc::Sender<Result<WatchRequest, Status>>;
 

@@ -44,7 +44,7 @@ const PRIORITY_BYTES: usize = 5;
 
 /// Filters the bytes that a client sends. The output does not depend on how the input is split.
 #[derive(Default)]
-pub(super) struct AuthorityFilter {
+pub struct AuthorityFilter {
     scanner: Scanner,
     /// Input that begins with an incomplete frame.
     input: BytesMut,
@@ -57,7 +57,7 @@ pub(super) struct AuthorityFilter {
 impl AuthorityFilter {
     /// Filters the next bytes of the connection. Returns the length of the prefix that the caller
     /// can pass on unchanged; the output for the rest comes from [`AuthorityFilter::read`].
-    pub(super) fn filter(&mut self, bytes: &[u8]) -> usize {
+    pub fn filter(&mut self, bytes: &[u8]) -> usize {
         let is_idle = self.input.is_empty() && self.block.is_none() && self.output.is_empty();
         let unchanged = if is_idle { self.scanner.skip_unchanged(bytes) } else { 0 };
         if unchanged < bytes.len() {
@@ -83,7 +83,7 @@ impl AuthorityFilter {
     }
 
     /// Moves as much output into `buffer` as fits.
-    pub(super) fn read(&mut self, buffer: &mut ReadBuf<'_>) {
+    pub fn read(&mut self, buffer: &mut ReadBuf<'_>) {
         if self.output.is_empty() {
             return;
         }

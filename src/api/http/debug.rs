@@ -14,10 +14,8 @@ use axum::{
 };
 use serde_json::{Map, json};
 
-use crate::{
-    http::{get_only, process, text},
-    node::Node,
-};
+use crate::http::{get_only, process, text};
+use member::Node;
 
 /// The debug endpoints that are served in addition to `/debug/vars`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@
 
 mod call;
 mod error;
-mod json;
+pub mod json;
 mod metadata;
 mod normalize;
 mod paths;

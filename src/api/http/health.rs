@@ -13,12 +13,11 @@ use futures::future::BoxFuture;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tracing::warn;
 
-use crate::{
-    alarm::{Alarm, Kind},
-    http::{self, text},
-    node::{Error, Freshness, Node, ReadView, Service, ServingMode},
-};
+use crate::http::{self, text};
 use base::{metrics, proto::health::Condition, telemetry::Family};
+use member::{Node, ServingMode};
+use node::{Error, Freshness, ReadView, Service};
+use store::alarm::{Alarm, Kind};
 
 /// A health check.
 #[derive(Clone, Debug, PartialEq, Eq)]

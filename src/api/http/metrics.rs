@@ -21,20 +21,22 @@ use prometheus_client::{
 };
 
 use crate::{
-    alarm::{Alarm, Alarms},
+    compute,
     grpc::version,
     http::{
         exposition::Format, gzip, health::HealthMetrics, process::ProcessCollector, zero_metrics,
     },
-    node::{Freshness, Node, Quota, Status, WatchStats},
 };
 use base::{
-    compute, metrics,
+    metrics,
     sync::watch,
     telemetry::{Family, Histogram, METRICS, Registrar},
     tls::LoadedCertificates,
     types::{Identity, MemberId, Revision, Version},
 };
+use member::{Node, Status};
+use node::{Freshness, Quota, WatchStats};
+use store::alarm::{Alarm, Alarms};
 
 /// The registry of the process, and gauges that are set at each scrape.
 pub struct Metrics {

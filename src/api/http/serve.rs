@@ -42,12 +42,10 @@ use super::{
     go_away::LIMIT_EXCEEDED,
     socket::AcceptedSocket,
 };
-use crate::{
-    grpc::{CertificateName, GrpcRoutes, is_grpc},
-    node::{AuditEvent, Auditor, Client},
-    settings::Settings,
-};
+use crate::grpc::{CertificateName, GrpcRoutes, is_grpc};
 use base::tls;
+use node::{AuditEvent, Auditor, Client};
+use settings::Settings;
 
 /// TLS handshake timeout. Each handshake runs in its own task, so a slow one delays no other.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -24,16 +24,17 @@ use serde::Deserialize;
 
 use self::overview::PageData;
 use crate::{
+    compute,
     grpc::request_credentials,
     http::{get_only, text},
-    node::{Error, Freshness, Node},
 };
 use base::{
-    compute,
     health::Observation,
     proto::{care::HistoryRequest, diagnosis::Depth, mark::now_ms},
     types::KeyRange,
 };
+use member::Node;
+use node::{Error, Freshness};
 
 /// Allows only the inline stylesheet, so that keys and values cannot inject active content.
 const CSP: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'self'; frame-ancestors 'none'";

@@ -124,7 +124,7 @@ fn filters_by_level() {
 
 #[test]
 fn caller_is_dir_file_and_line() {
-    assert_eq!(line::caller("src/server/raft/core.rs", 7), "raft/core.rs:7");
+    assert_eq!(line::caller("src/raft/core.rs", 7), "raft/core.rs:7");
     assert_eq!(line::caller("src/main.rs", 7), "orrery/main.rs:7");
     assert_eq!(line::caller("/a/h2-0.4/src/codec/mod.rs", 7), "codec/mod.rs:7");
 }

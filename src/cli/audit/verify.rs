@@ -10,7 +10,7 @@ use clap::Args;
 use flate2::bufread::MultiGzDecoder;
 use serde_json::json;
 
-use crate::audit::{
+use audit::{
     CHANGES, EVENTS,
     chain::{self, LineHash},
     verify::{Break, Verifier},

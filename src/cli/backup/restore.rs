@@ -12,18 +12,12 @@ use serde_json::json;
 
 use super::mark_json;
 use crate::{
-    backup::{History, Restore, RestorePlan},
-    cli::{
-        cluster_restore::ClusterRestore,
-        new_member::NewMember,
-        point_in_time::{BackupArgs, Fallback, PointInTime, parse_point},
-        scratch::Scratch,
-    },
-    etcd_format::{self, ClusterSpec},
-    membership::ids,
-    state_machine::REVISION_BUMP,
-    storage::{Storage, off_thread},
+    cluster_restore::ClusterRestore,
+    new_member::NewMember,
+    point_in_time::{BackupArgs, Fallback, PointInTime, parse_point},
+    scratch::Scratch,
 };
+use backup::{History, Restore, RestorePlan};
 use base::{
     data_dir::RestoreDir,
     fs::{AtomicFile, IfExists},
@@ -36,6 +30,10 @@ use base::{
     },
     types::{ClusterId, Identity, MemberId, Revision},
 };
+use etcd_format::ClusterSpec;
+use state_machine::REVISION_BUMP;
+use storage::{Storage, off_thread};
+use store::membership::ids;
 
 const KUBERNETES_ADVICE: &str = "\
 Stop all API servers and any remaining old members before starting the new members.

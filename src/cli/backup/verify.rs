@@ -7,20 +7,16 @@ use serde_json::json;
 
 use super::mark_json;
 use crate::{
-    backup::{BackupTimeline, Error, History, ObjectName, Restore, RestorePlan, RestoreTarget},
-    cli::{
-        history::{
-            changes::Changes,
-            reader::{Cluster, State},
-            scope::prefix_range,
-        },
-        point_in_time::BackupArgs,
-        progress::Progress,
-        scratch::Scratch,
+    history::{
+        changes::Changes,
+        reader::{Cluster, State},
+        scope::prefix_range,
     },
-    etcd_format::state_digest,
-    storage::{Storage, off_thread},
+    point_in_time::BackupArgs,
+    progress::Progress,
+    scratch::Scratch,
 };
+use backup::{BackupTimeline, Error, History, ObjectName, Restore, RestorePlan, RestoreTarget};
 use base::{
     kubernetes,
     tool::{
@@ -31,6 +27,8 @@ use base::{
         report::Report,
     },
 };
+use etcd_format::state_digest;
+use storage::{Storage, off_thread};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {

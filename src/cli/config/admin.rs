@@ -9,7 +9,9 @@ use super::{
     raw::{RawConfig, urls},
     removed::{self, Successor},
 };
-use crate::{audit::chain::Destination, backup::StoreConfig, key_store::MasterKeys};
+use audit::chain::Destination;
+use backup::StoreConfig;
+use key_store::MasterKeys;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminConfig {

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use super::{Error, Warning, raw::RawConfig};
-use crate::node::auth;
 use base::duration;
+use node::auth;
 
 /// Authentication settings.
 #[derive(Clone, Debug, PartialEq, Eq)]

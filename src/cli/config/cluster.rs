@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 
 use super::{ClusterState, Discovery, Error, Url};
-use crate::membership::Role;
 use base::network::{PeerUrl, urls_equivalent};
+use store::membership::Role;
 
 /// The `--initial-cluster*` flags. Only relevant until the member has data.
 #[derive(Clone, Debug, PartialEq)]

@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Error, ListenUrl, Url, Warning, raw::RawConfig};
-use crate::{
-    node::{Consistency, StalenessBound},
-    settings::number::uint,
-};
+use node::{Consistency, StalenessBound};
+use settings::number::uint;
 
 const MEMBER: &str = "default-consistency";
 const LISTENERS: &str = "listen-consistency";

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::settings::number;
+use settings::number;
 
 /// Maturity of a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

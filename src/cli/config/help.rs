@@ -6,7 +6,7 @@ use super::{
     Features,
     flags::{self, Effect, Kind, Section},
 };
-use crate::grpc::version::SERVER;
+use api::grpc::version::SERVER;
 
 pub const USAGE: &str = "\
 Usage:

@@ -6,7 +6,7 @@ use super::{
     Error, ListenUrl, Listeners, Url,
     raw::{RawConfig, urls},
 };
-use crate::grpc::MetricsLevel;
+use api::grpc::MetricsLevel;
 
 /// HTTP configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]

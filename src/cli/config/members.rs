@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use chrono::DateTime;
 
 use super::{ClusterState, Error, InitialCluster, raw::RawConfig};
-use crate::node::admin::auto_bootstrap::MemberList;
 use base::{network::PeerUrl, small_file};
+use member::admin::auto_bootstrap::MemberList;
 
 /// Flags that define the initial cluster in another way.
 const CONFLICTS: [&str; 5] =

@@ -9,7 +9,7 @@ use super::{
     removed::{self, REMOVED, Successor},
     url, value,
 };
-use crate::settings::{Settings, number};
+use settings::{Settings, number};
 
 /// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use features::Gate::{
 };
 
 use super::features;
-use crate::settings::{self, Effect, Kind, Section};
+use settings::{Effect, Kind, Section};
 
 /// The replacement of a removed flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,8 +8,8 @@ use super::{
     flags::{ELECTION_MS_MAX, TIMING_PRESETS},
     raw::RawConfig,
 };
-use crate::node::TimingPolicy;
 use base::types::Timing;
+use member::TimingPolicy;
 
 const HEARTBEAT: &str = "heartbeat-interval";
 const ELECTION: &str = "election-timeout";

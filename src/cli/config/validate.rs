@@ -13,13 +13,10 @@ use super::{
     raw::{RawConfig, parse_urls, urls},
     services, timing,
 };
-use crate::{
-    membership::{Labels, Role},
-    node::auto_compaction::Retention,
-    settings::Settings,
-    storage,
-};
 use base::{duration, network::Proxies, tls};
+use member::auto_compaction::Retention;
+use settings::Settings;
+use store::membership::{Labels, Role};
 
 /// Upper bound of `--max-request-bytes`, set by the size of one gRPC message and one log record.
 const REQUEST_BYTES_MAX: usize = 1 << 30;

@@ -1,14 +1,12 @@
 //! Validates flag values with the rules and error messages of Go's `flag` package.
 
 use super::{Features, url};
-use crate::{
-    membership::Role,
-    settings::{
-        Flag, Kind,
-        number::{ParseError, SYNTAX, bool, int, uint},
-    },
-};
 use base::{duration, region, size};
+use settings::{
+    Flag, Kind,
+    number::{ParseError, SYNTAX, bool, int, uint},
+};
+use store::membership::Role;
 
 /// Checks that `value` is valid for `kind`. The error is the reason.
 pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {

@@ -9,7 +9,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{Cluster, MemberState, POLL_INTERVAL, members};
-use crate::key_store::MasterKeys;
 use base::{
     proto::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient},
     tool::{
@@ -18,6 +17,7 @@ use base::{
         failure::{Failure, failed},
     },
 };
+use key_store::MasterKeys;
 
 /// Waits until every member needs only one of `keys`, and returns the output.
 ///

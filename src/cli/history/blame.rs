@@ -11,10 +11,7 @@ use super::{
     reader::{Sources, State, StateResolver},
     scope::prefix_range,
 };
-use crate::{
-    audit,
-    cli::point_in_time::{PointInTime, parse_point},
-};
+use crate::point_in_time::{PointInTime, parse_point};
 use base::{
     kubernetes,
     proto::{

@@ -7,7 +7,7 @@ use prost::Message;
 use tonic::Code;
 
 use super::reader::State;
-use crate::{cli::progress::Progress, mvcc::Pager};
+use crate::progress::Progress;
 use base::{
     proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
     tool::{
@@ -15,6 +15,7 @@ use base::{
         failure::{Failure, failed},
     },
 };
+use store::mvcc::Pager;
 
 /// Initial and maximum number of keys per page read from a cluster. The limit doubles while pages
 /// are small.

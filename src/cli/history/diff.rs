@@ -9,7 +9,7 @@ use super::{
     reader::{Sources, StateResolver},
     scope::Scope,
 };
-use crate::cli::point_in_time::{PointInTime, parse_point};
+use crate::point_in_time::{PointInTime, parse_point};
 use base::{
     kubernetes,
     proto::{audit::AuditRecord, mvccpb::KeyValue},

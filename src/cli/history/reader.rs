@@ -6,16 +6,12 @@ use clap::Args;
 use tonic::Code;
 
 use crate::{
-    backup::{BackupTimeline, History, HistoryFilter, Restore, RestorePlan},
-    cli::{
-        point_in_time::{BackupArgs, Fallback, PointInTime},
-        progress::Progress,
-        scratch::Scratch,
-        session::Session,
-    },
-    migration, mvcc, state_machine,
-    storage::{Storage, off_thread},
+    point_in_time::{BackupArgs, Fallback, PointInTime},
+    progress::Progress,
+    scratch::Scratch,
+    session::Session,
 };
+use backup::{BackupTimeline, History, HistoryFilter, Restore, RestorePlan};
 use base::{
     proto::{
         care::{
@@ -36,6 +32,8 @@ use base::{
     },
     types::ClusterId,
 };
+use storage::{Storage, off_thread};
+use store::{migration, mvcc};
 
 // The options that say where states are read from. clap would show a doc comment as help.
 #[derive(Debug, Args)]

@@ -15,7 +15,7 @@ use super::{
     reader::{Cluster, Sources, State, StateResolver},
     scope::Scope,
 };
-use crate::cli::point_in_time::{PointInTime, parse_point};
+use crate::point_in_time::{PointInTime, parse_point};
 use base::{
     kubernetes::{self, field},
     proto::{

@@ -20,21 +20,16 @@ pub(super) use etcd_files::{is_adopted, preserve_etcd_files, wal_dir};
 
 use self::selection::Action;
 use super::peer_dialer::PeerDialer;
-use crate::{
-    config::Config,
-    etcd_format::{self, ClusterSpec, EtcdDataDir, Membership, Origin, Source},
-    raft::{
-        self,
-        transport::{AdoptionVote, Claim, fetch_claim, serve_claim},
-    },
-    storage::{Format, Location, Storage, off_thread},
-};
+use crate::config::Config;
 use base::{
     data_dir::DataDir,
     network::PeerUrl,
     sync::watch,
     types::{Identity, MemberId},
 };
+use etcd_format::{ClusterSpec, EtcdDataDir, Membership, Origin, Source};
+use raft::transport::{AdoptionVote, Claim, fetch_claim, serve_claim};
+use storage::{Format, Location, Storage, off_thread};
 
 /// Interval between polls of the other members.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -9,21 +9,19 @@ use nix::unistd::{AccessFlags, access};
 use tracing::warn;
 
 use super::{adopt, peer_dialer::PeerDialer, wal_dir::log_options};
-use crate::{
-    backup::BackupStore,
-    config::Config,
-    membership::ids,
-    node::admin::{self, JoinPolicy, KeyFile},
-    storage::{Format, Location, Storage},
-};
+use crate::config::Config;
+use backup::BackupStore;
 use base::{
     data_dir::{self, DataDir, Removal, Token},
     encryption::Keyring,
-    log::{self, Log},
     network::PeerUrl,
     proto::care::JoinRequest,
     types::{Identity, MemberId},
 };
+use member::admin::{self, JoinPolicy, KeyFile};
+use raft_log::Log;
+use storage::{Format, Location, Storage};
+use store::membership::ids;
 
 /// Maximum number of quarantined copies. More than this points to a faulty disk.
 const QUARANTINES_MAX: usize = 3;
@@ -196,8 +194,8 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
         let needs_log = storage.durable().is_some_and(|id| id.term > 0);
         return needs_log.then(|| "Raft log is missing".to_owned());
     }
-    match Log::open(Arc::new(log::OsFs), log_options(&data_dir)) {
-        Err(error @ (log::Error::Corrupt { .. } | log::Error::Missing { .. })) => {
+    match Log::open(Arc::new(raft_log::OsFs), log_options(&data_dir)) {
+        Err(error @ (raft_log::Error::Corrupt { .. } | raft_log::Error::Missing { .. })) => {
             Some(error.to_string())
         }
         Ok(_) | Err(_) => storage.scrub(storage.snapshot()),

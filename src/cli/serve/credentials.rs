@@ -2,14 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::{
-    config::{Auth, AuthToken, Config},
-    node::{
-        admin::KeyFile,
-        auth::{Jwt, JwtError, JwtFiles, Options, TokenKind},
-    },
-};
+use crate::config::{Auth, AuthToken, Config};
 use base::tls;
+use member::admin::KeyFile;
+use node::auth::{Jwt, JwtError, JwtFiles, Options, TokenKind};
 
 /// Builds the authentication options from the flags, reading any JWT key files.
 pub(super) fn load(config: &Config) -> Result<Options, JwtError> {

@@ -9,11 +9,9 @@ use anyhow::{Context, anyhow};
 use hickory_resolver::TokioResolver;
 use tracing::{info, warn};
 
-use crate::{
-    config::{Config, Discovery, Domain, InitialCluster, Registry},
-    membership::ids,
-};
+use crate::config::{Config, Discovery, Domain, InitialCluster, Registry};
 use registry::DiscoveryClient;
+use store::membership::ids;
 
 /// Discovers the initial cluster for a member without data. May wait indefinitely for the other
 /// members.

@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use tracing::{error, warn};
 
 use super::member::Server;
-use crate::{config::Config, node::ExitReason};
+use crate::config::Config;
 use base::{
     data_dir::{DataDir, Removal},
     types::ClusterId,
 };
+use member::ExitReason;
 
 const REPLACE_MEMBER: &str = "remove the member and add it again with an empty data directory, or \
                               start it with --join";

@@ -4,17 +4,15 @@
 use anyhow::Context;
 
 use super::{adopt, auto_rejoin, peer_dialer::PeerDialer};
-use crate::{
-    config::{ClusterState, Config, InitialCluster},
-    membership::{Role, ids},
-    raft::{StartError, transport::ClusterInfo},
-};
+use crate::config::{ClusterState, Config, InitialCluster};
 use base::{
     data_dir::DataDir,
     network::urls_equivalent,
     proto::{command::ForceNewCluster, etcdserverpb::Member},
     types::{Identity, MemberId},
 };
+use raft::{StartError, transport::ClusterInfo};
+use store::membership::{Role, ids};
 
 /// This member's identity, and the initial members to bootstrap with.
 pub(super) struct Bootstrap {

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use axum::Router;
 
-use crate::{
-    config::{Config, Url},
+use crate::config::{Config, Url};
+use api::{
     grpc::{GrpcRoutes, ListenerDefault},
     http::{self, Access, AllowList, DebugRoutes, ListenerServices},
-    node::Node,
 };
 use base::telemetry::Level;
+use member::Node;
 
 /// The flag that configured a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,11 +2,10 @@
 
 use futures::{FutureExt, future::BoxFuture};
 
-use crate::{
-    config::Config,
-    node::{Node, Role, auto_compaction},
-};
+use crate::config::Config;
 use base::data_dir::DataDir;
+use member::{Node, auto_compaction};
+use node::Role;
 
 /// Returns the enabled tasks. Each runs until it finishes or is dropped.
 pub(super) fn tasks(config: &Config, node: &Node, dir: &DataDir) -> Vec<BoxFuture<'static, ()>> {

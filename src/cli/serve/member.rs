@@ -18,21 +18,20 @@ use super::{
     wal_dir::log_options,
     watchdog::{Phase, Watchdog},
 };
-use crate::{
-    config::{self, Config, Location, MembersConfig},
-    grpc, http,
-    node::{AdvertisedUrls, ExitReason, Options, RunningNode, admin, auth::Options as Credentials},
-    raft::{Formats, Threads, Workers},
-};
+use crate::config::{self, Config, Location, MembersConfig};
+use api::{grpc, http};
 use base::{
     data_dir::{self, DataDir},
-    fs::{FileSystem, stall::StallFs},
-    log,
     network::{Network, PeerUrl, ProxyNetwork, Tls as PeerTransport, TunedSockets},
     proto::region::Recovery,
     tls::{ClientTls, ServerTls},
     types::Format,
 };
+use member::{AdvertisedUrls, ExitReason, Options, RunningNode, admin};
+use node::auth::Options as Credentials;
+use raft::{Formats, Threads, Workers};
+use raft_log::StallFs;
+use raft_log::fs::FileSystem;
 
 /// Time for requests in flight after the member has stopped on its own.
 const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(250);
@@ -270,8 +269,8 @@ fn options(
 /// Returns the file system of the Raft log.
 fn log_files(config: &Config, data_dir: &DataDir) -> anyhow::Result<Arc<dyn FileSystem>> {
     let files: Arc<dyn FileSystem> = match config.settings.unsafe_no_fsync {
-        true => Arc::new(log::NoSyncFs(log::OsFs)),
-        false => Arc::new(log::OsFs),
+        true => Arc::new(raft_log::NoSyncFs(raft_log::OsFs)),
+        false => Arc::new(raft_log::OsFs),
     };
     Ok(match config.settings.unsafe_disk_faults {
         true => Arc::new(StallFs::new(files, data_dir.path()).context("--unsafe-disk-faults")?),

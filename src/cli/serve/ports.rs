@@ -14,10 +14,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
 use super::listeners::{ClientServices, ListenerKind};
-use crate::{
-    config::{Address, Config, ListenUrl, Location, Url},
-    http::{self, ConnectionLimiter, Listener, ServiceSet, TlsSource},
-};
+use crate::config::{Address, Config, ListenUrl, Location, Url};
+use api::http::{self, ConnectionLimiter, Listener, ServiceSet, TlsSource};
 use base::{
     network::{listen, remove_stale_socket},
     tls::{ServerTls, Source},

@@ -4,17 +4,15 @@ use anyhow::{Context, Result};
 use tracing::warn;
 
 use super::{adopt, auto_rejoin, credentials, unlock};
-use crate::{
-    config::{Address, Config, MembersConfig},
-    etcd_format,
-    key_store::describe_weak_file,
-    node::{admin, auth::Options as Credentials},
-};
+use crate::config::{Address, Config, MembersConfig};
 use base::{
     data_dir::DataDir,
     network,
     tls::{self, ClientTls, ServerTls},
 };
+use key_store::describe_weak_file;
+use member::admin;
+use node::auth::Options as Credentials;
 
 /// Returns the settings for tokens and passwords, which the check has to load.
 ///

@@ -6,22 +6,19 @@ use anyhow::{Context, anyhow, bail, ensure};
 use tracing::{info, warn};
 
 use crate::{
-    backup::{BackupStore, BackupTimeline, History},
-    cli::{
-        cluster_restore::ClusterRestore,
-        point_in_time::{Fallback, PointInTime},
-    },
+    cluster_restore::ClusterRestore,
     config::{Config, MembersConfig, Restore},
-    etcd_format::{ClusterSpec, Origin},
-    node::admin::auto_bootstrap::NewCluster,
-    raft,
-    state_machine::REVISION_BUMP,
-    storage::{Format, Location, Storage},
+    point_in_time::{Fallback, PointInTime},
 };
+use backup::{BackupStore, BackupTimeline, History};
 use base::{
     data_dir::{self, DataDir},
     types::MemberId,
 };
+use etcd_format::{ClusterSpec, Origin};
+use member::admin::auto_bootstrap::NewCluster;
+use state_machine::REVISION_BUMP;
+use storage::{Format, Location, Storage};
 
 /// The backup stores of a member.
 #[derive(Clone, Copy)]

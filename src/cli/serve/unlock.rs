@@ -10,11 +10,12 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{tls, waiting::serve_probes, watchdog::Watchdog};
-use crate::{config::Config, key_store::KeyStore};
+use crate::config::Config;
 use base::{
     data_dir::{DataDir, Token},
     sync::watch,
 };
+use key_store::KeyStore;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 

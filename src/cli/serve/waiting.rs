@@ -11,15 +11,11 @@ use tracing::{info, warn};
 
 use super::{auto_rejoin, peer_dialer::PeerDialer, ports::Ports, restore};
 use crate::{
-    backup::BackupStore,
-    cli::cluster_restore::ClusterRestore,
+    cluster_restore::ClusterRestore,
     config::{Config, MembersConfig},
-    http,
-    membership::ids,
-    node::admin::auto_bootstrap::{
-        DataSource, Host, MemberList, NewCluster, Outcome, WaitingMember,
-    },
 };
+use api::http;
+use backup::BackupStore;
 use base::{
     data_dir::{DataDir, Removal},
     network::PeerUrl,
@@ -27,6 +23,10 @@ use base::{
     tls::ServerTls,
     types::MemberId,
 };
+use member::admin::auto_bootstrap::{
+    DataSource, Host, MemberList, NewCluster, Outcome, WaitingMember,
+};
+use store::membership::ids;
 
 /// The settings and connections that a waiting member uses.
 pub(super) struct Waiting<'a> {

@@ -14,10 +14,7 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use base::{
-    data_dir::{DataDir, LOST_AND_FOUND, is_quarantined},
-    log,
-};
+use base::data_dir::{DataDir, LOST_AND_FOUND, is_quarantined};
 
 /// Size of the cache of recent log entries until the memory budget is applied. The cache lets the
 /// state machine and slightly lagging followers be served without disk reads.
@@ -120,10 +117,10 @@ fn check_owner(target: &Path, owner: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the options for opening the Raft log of `data_dir`.
-pub(super) fn log_options(data_dir: &DataDir) -> log::Options {
-    let segment_bytes = crate::storage::SizeUnit::for_dir(&data_dir.log()).times(2);
-    let options = log::Options::new(data_dir.log(), segment_bytes, LOG_CACHE_BYTES);
-    log::Options { keys: data_dir.keys().clone(), ..options }
+pub(super) fn log_options(data_dir: &DataDir) -> raft_log::Options {
+    let segment_bytes = storage::SizeUnit::for_dir(&data_dir.log()).times(2);
+    let options = raft_log::Options::new(data_dir.log(), segment_bytes, LOG_CACHE_BYTES);
+    raft_log::Options { keys: data_dir.keys().clone(), ..options }
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use std::{
     path::Path,
 };
 
-use crate::etcd_format::EtcdDataDir;
 use base::tool::failure::{Failure, failed};
+use etcd_format::EtcdDataDir;
 
 /// Magic numbers of compressed files, and the tools that decompress them.
 const COMPRESSION_MAGICS: &[(&[u8], &str)] = &[

@@ -10,11 +10,7 @@ use clap::Args;
 use sha2::{Digest, Sha256};
 
 use super::diagnose;
-use crate::{
-    cli::{new_member::NewMember, progress::Progress},
-    etcd_format::{self, Bump, ClusterSpec, EtcdDataDir, RestoreResult, Source},
-    storage::Storage,
-};
+use crate::{new_member::NewMember, progress::Progress};
 use base::{
     data_dir::RestoreDir,
     telemetry,
@@ -23,6 +19,8 @@ use base::{
         io_message,
     },
 };
+use etcd_format::{Bump, ClusterSpec, EtcdDataDir, RestoreResult, Source};
+use storage::Storage;
 
 /// Length of the SHA-256 digest that ends a saved snapshot.
 const DIGEST_BYTES: u64 = 32;

@@ -8,7 +8,7 @@ use std::{
 use clap::Args;
 use tonic::{Request, transport::Channel};
 
-use crate::cli::progress::Progress;
+use crate::progress::Progress;
 use base::{
     fs::{AtomicFile, IfExists, io_message},
     proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},

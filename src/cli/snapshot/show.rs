@@ -2,11 +2,12 @@
 
 use serde::Serialize;
 
-use crate::{etcd_format::Status, mvcc::HashKv};
 use base::{
     tool::failure::{Exit, Failure},
     types::Revision,
 };
+use etcd_format::Status;
+use store::mvcc::HashKv;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {

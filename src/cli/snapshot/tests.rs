@@ -1,7 +1,8 @@
 //! Tests of the snapshot commands' messages, output formats and exit statuses.
 
 use super::*;
-use crate::{etcd_format::Status, mvcc::HashKv};
+use etcd_format::Status;
+use store::mvcc::HashKv;
 
 #[track_caller]
 fn fails(args: &[&str], exit: Exit, message: &str) {

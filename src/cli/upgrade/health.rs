@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::cli::history::reader::Cluster;
+use crate::history::reader::Cluster;
 use base::{
     proto::{
         care::MemberCare,

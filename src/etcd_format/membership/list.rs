@@ -6,7 +6,7 @@ use prost::Message;
 use serde::Deserialize;
 
 use super::v2_store;
-use crate::etcd_format::{Error, replay::NORMAL};
+use crate::{Error, replay::NORMAL};
 use base::proto::{
     etcddisk::{
         ConfChange, Entry, InternalRaftRequest, MemberAttributesSet, V2Request, conf_change::Type,

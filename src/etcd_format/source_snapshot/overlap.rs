@@ -5,11 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{SourceSnapshot, decode};
-use crate::{
-    etcd_format::{Error, names},
-    mvcc::{self, LiveKeys, View},
-};
+use crate::{Error, names};
 use base::{proto::mvccpb::KeyValue, types::Revision};
+use store::mvcc::{self, LiveKeys, View};
 
 /// Evidence that both have the same history, from weakest to strongest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

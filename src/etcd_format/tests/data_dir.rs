@@ -10,12 +10,8 @@ use prost::Message;
 use tempfile::TempDir;
 
 use super::{export, history, import, put, store};
-use crate::{
-    auth,
-    etcd_format::{Error, EtcdDataDir, Source, find},
-    mvcc::View,
-    storage::Storage,
-};
+use crate::{Error, EtcdDataDir, Source, find};
+use ::store::{auth, mvcc::View};
 use base::proto::{
     etcddisk::{self, InternalRaftRequest},
     etcdserverpb::{
@@ -23,6 +19,7 @@ use base::proto::{
         CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
 };
+use storage::Storage;
 
 /// Builds an etcd data directory: a bbolt file, and a WAL with later entries.
 struct Fixture {

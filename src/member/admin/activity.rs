@@ -9,7 +9,7 @@ use std::{
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::growth::forecast;
-use crate::node::{quota::Quota, status::StatusHandle};
+use crate::status::StatusHandle;
 use base::{
     proto::{
         activity::{ActivityPoint, ActivityRequest, MemberActivity},
@@ -17,6 +17,7 @@ use base::{
     },
     telemetry::{Buckets, METRICS},
 };
+use node::quota::Quota;
 
 /// The period that is kept.
 const SPAN: Duration = Duration::from_hours(24);

@@ -1,11 +1,6 @@
 //! Serves `orrery blame`, and changes the audit settings.
 
 use super::Admin;
-use crate::{
-    audit, membership,
-    node::{Error, Freshness},
-    storage::off_thread,
-};
 use base::{
     proto::{
         audit::{AuditSet, BlameRequest, BlameResponse},
@@ -14,6 +9,9 @@ use base::{
     },
     types::Format,
 };
+use node::{Error, Freshness};
+use storage::off_thread;
+use store::membership;
 
 /// Every audited read is compared with all prefixes.
 const READ_PREFIXES_MAX: usize = 64;

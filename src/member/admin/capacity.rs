@@ -7,10 +7,6 @@ use tokio::time::sleep;
 use tracing::info;
 
 use super::Admin;
-use crate::{
-    membership::{Members, Role},
-    node::{Error, Freshness},
-};
 use base::{
     proto::{
         capacity::{Capacity, MemberCapacity, SetCapacityRequest, SetCapacityResponse},
@@ -18,6 +14,8 @@ use base::{
     },
     types::Format,
 };
+use node::{Error, Freshness};
+use store::membership::{Members, Role};
 
 /// Anything smaller is a size without its unit.
 const QUOTA_BYTES_MIN: i64 = 1 << 20;

@@ -5,20 +5,17 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::Admin;
-use crate::{
-    key_store,
-    node::{
-        Error, Quota,
-        admin_rpc::{AdminContext, AdminRpcError},
-        encryption::{Encryption, EncryptionDeps},
-    },
-};
+use crate::admin_rpc::{AdminContext, AdminRpcError};
 use base::{
     proto::{
         care::admin_peer_request::Query,
         encryption::{KeyRotation, RotateKeysRequest, RotateKeysResponse},
     },
     types::MemberId,
+};
+use node::{
+    Error, Quota,
+    encryption::{Encryption, EncryptionDeps},
 };
 
 /// Time for a member to create a key, which takes two calls to a KMS.

@@ -8,12 +8,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::{
-    mvcc::{self, Directory},
-    node::{Error, Freshness, admin_rpc::RPC_TIMEOUT},
-    state_machine::View,
-    storage::off_thread,
-};
+use crate::admin_rpc::RPC_TIMEOUT;
 use base::{
     proto::{
         activity::{ActivityRequest, MemberActivity},
@@ -23,6 +18,10 @@ use base::{
     sync::watch,
     types::{KeyRange, Revision},
 };
+use node::{Error, Freshness};
+use state_machine::View;
+use storage::off_thread;
+use store::mvcc::{self, Directory};
 
 /// Statistics are refreshed after this time, but collection runs at most 1/20 of the time.
 const STATS_TTL: Duration = Duration::from_secs(30);

@@ -7,10 +7,7 @@ use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Admin, KeyFile};
-use crate::{
-    alarm::Kind,
-    node::{Freshness, admin_rpc::AdminRpcError},
-};
+use crate::admin_rpc::AdminRpcError;
 use base::{
     dependency::{self, Dependency, single_flight::SingleFlight},
     proto::{
@@ -21,6 +18,8 @@ use base::{
     tls::{LoadedCertificates, ServerTls},
     types::MemberId,
 };
+use node::Freshness;
+use store::alarm::Kind;
 
 /// Time for all probes of one link.
 const PROBE_TIME: Duration = Duration::from_millis(1100);

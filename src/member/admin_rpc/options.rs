@@ -6,11 +6,13 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::KeyFile;
-use crate::{audit::chain::Destination, backup::BackupStore, key_store::KeyStore};
+use audit::chain::Destination;
+use backup::BackupStore;
 use base::{
     proto::{capacity::CompactionRetention, diagnosis::Exposure},
     tls::ServerTls,
 };
+use key_store::KeyStore;
 
 /// Configuration for backup, integrity checks and joining.
 #[derive(Clone, Default)]

@@ -1,16 +1,14 @@
 //! Counts denials, and passes them and other events of admission to the audit log.
 
 use super::Admission;
-use crate::{
-    auth,
-    node::{AuditEvent, AuditedWatch, Caller, Error, Freshness, PresentedCredentials},
-    state_machine::Rejection,
-};
 use base::{
     proto::audit::Origin,
     telemetry::METRICS,
     types::{KeyRange, Revision},
 };
+use node::{AuditEvent, AuditedWatch, Caller, Error, Freshness, PresentedCredentials};
+use state_machine::Rejection;
+use store::auth;
 
 impl Admission {
     /// Verifies a password, and returns a new token with the current revision.

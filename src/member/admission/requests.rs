@@ -1,17 +1,16 @@
 //! Per-request inputs to the admission steps.
 
-use crate::{
-    auth::Access,
-    mvcc::txn::is_serializable,
-    node::{Freshness, RequestCost, quota::cost},
-    state_machine::{Authorizer, AuthzError, prefix_quota::Write},
+use base::{
+    proto::etcdserverpb::{
+        CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+        LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+        TxnRequest, compare::CompareTarget, request_op::Request,
+    },
+    types::KeyRange,
 };
-use base::proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    TxnRequest, compare::CompareTarget, request_op::Request,
-};
-use base::types::KeyRange;
+use node::{Freshness, RequestCost, quota::cost};
+use state_machine::{Authorizer, AuthzError, prefix_quota::Write};
+use store::{auth::Access, mvcc::txn::is_serializable};
 
 /// A key or lease request.
 pub trait Admissible: RequestCost {

@@ -6,11 +6,9 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 use super::{UploadKind, Uploader, log_chunks::cost};
-use crate::{
-    backup::{Error, ObjectName},
-    storage::{self, Scope, Snapshot, spawn_off_thread, yielding},
-};
+use backup::{Error, ObjectName};
 use base::proto::care::{BackupCheckpoint, BackupPart, Mark};
+use storage::{Scope, Snapshot, spawn_off_thread, yielding};
 
 /// Number of 1 MiB export chunks per part.
 const PART_CHUNKS: usize = 8;

@@ -6,7 +6,6 @@ use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use super::Backup;
-use crate::backup;
 
 /// Idle time after which the leader appends an entry. Each costs one upload and one read.
 const IDLE_TIME: Duration = Duration::from_secs(15);

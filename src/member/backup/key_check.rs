@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use tracing::error;
 
 use super::Backup;
-use crate::backup::BackupStore;
+use backup::BackupStore;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -7,14 +7,10 @@ use prost::Message;
 use tokio::time::{Instant, sleep_until};
 
 use super::{TICK, UploadKind, Uploader};
-use crate::{
-    backup::{Error, INFLIGHT_CHUNKS_MAX, ObjectName, advance, for_backup},
-    storage::off_thread,
-};
-use base::{
-    log::LogReader,
-    proto::care::{BackupChunk, BackupEntry, Mark},
-};
+use backup::{Error, INFLIGHT_CHUNKS_MAX, ObjectName, advance, for_backup};
+use base::proto::care::{BackupChunk, BackupEntry, Mark};
+use raft_log::LogReader;
+use storage::off_thread;
 
 /// Maximum size of the commands in a chunk.
 const CHUNK_BYTES_MAX: usize = 4 << 20;

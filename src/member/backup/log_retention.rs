@@ -5,11 +5,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Backup;
-use crate::{node::admin_rpc::RPC_TIMEOUT, storage::free_bytes};
+use crate::admin_rpc::RPC_TIMEOUT;
 use base::{
     proto::care::{CareStatusRequest, MemberCare, admin_peer_request::Query},
     types::LogId,
 };
+use storage::free_bytes;
 
 /// Interval between polls of the leader's backup progress.
 const INTERVAL: Duration = Duration::from_secs(1);

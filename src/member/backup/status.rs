@@ -6,12 +6,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::{Backup, TICK, UploadKind};
-use crate::{backup, node::Error};
 use base::{
     panics::contain,
     proto::care::{BackupCheckpoint, BackupStatus},
     telemetry::METRICS,
 };
+use node::Error;
 
 /// Timeout for listing the objects of the latest state.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);

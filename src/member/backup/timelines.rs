@@ -4,16 +4,14 @@
 use tracing::warn;
 
 use super::Backup;
-use crate::{
-    backup::{self, BackupStore, BackupTimeline, Error, History, TimelineEnd},
-    membership::history,
-    node::Freshness,
-    storage::off_thread,
-};
+use backup::{BackupStore, BackupTimeline, Error, History, TimelineEnd};
 use base::proto::{
     care::{HistoryIdentity, Mark, history_identity::Origin},
     command::{MemberPublish, command::Operation},
 };
+use node::Freshness;
+use storage::off_thread;
+use store::membership::history;
 
 /// Relation of the local log to the end of a timeline.
 enum Relation {

@@ -2,24 +2,18 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::{
-    alarm::Alarms,
-    membership::Members,
-    migration::Connections,
-    mvcc::Head,
-    node::{
-        Options,
-        auth::Tokens,
-        bootstrap::apply_notifier::ApplyNotifier,
-        compaction::{Compactions, hashes::Hashes},
-        lease::lessor::Lessor,
-        proposal::pending::PendingProposals,
-    },
-    state_machine::{AuthCache, rate_limit, region_policy},
-    storage::{self, Storage},
-    watch::WatchHub,
-};
+use crate::{Options, bootstrap::apply_notifier::ApplyNotifier};
 use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch};
+use node::{
+    auth::Tokens,
+    compaction::{Compactions, hashes::Hashes},
+    lease::lessor::Lessor,
+    proposal::pending::PendingProposals,
+};
+use state_machine::{AuthCache, rate_limit, region_policy};
+use storage::Storage;
+use store::{alarm::Alarms, membership::Members, migration::Connections, mvcc::Head};
+use watch_hub::WatchHub;
 
 /// The in-memory auth state: tokens and cached permissions.
 pub(crate) struct AuthState {

@@ -5,22 +5,22 @@ use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 use tracing::{error, info};
 
-use crate::{
+use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch, types::Identity};
+use node::{
+    auth::Tokens, compaction::Compactions, lease::lessor::Lessor,
+    proposal::pending::PendingProposals,
+};
+use raft::{ApplyEvent, EntryType};
+use state_machine::{Compaction, Reply, View, rate_limit, region_policy};
+use storage::Storage;
+use store::{
     alarm::Alarms,
     auth,
     membership::Members,
     migration::Connections,
     mvcc::{self, Head},
-    node::{
-        auth::Tokens, compaction::Compactions, lease::lessor::Lessor,
-        proposal::pending::PendingProposals,
-    },
-    raft::{ApplyEvent, EntryType},
-    state_machine::{Compaction, Reply, View, rate_limit, region_policy},
-    storage::Storage,
-    watch::WatchHub,
 };
-use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch, types::Identity};
+use watch_hub::WatchHub;
 
 /// Notifies the member's components of applied entries and installed snapshots.
 pub(crate) struct ApplyNotifier {

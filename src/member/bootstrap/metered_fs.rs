@@ -2,10 +2,8 @@
 
 use std::{io, path::Path, sync::Arc, time::Instant};
 
-use base::{
-    log::{File, FileSystem},
-    telemetry::METRICS,
-};
+use base::telemetry::METRICS;
+use raft_log::{File, FileSystem};
 
 /// A file system wrapper that times writes and syncs.
 pub(crate) struct MeteredFileSystem(pub(crate) Arc<dyn FileSystem>);

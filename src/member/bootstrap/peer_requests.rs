@@ -10,21 +10,11 @@ use tokio::{
 };
 
 use crate::{
-    node::{
-        admin::AdminRpcHandler,
-        compaction::hashes::Hashes,
-        election::{placement::Placement, timing::ElectionTimeoutTuner},
-        health::HealthMonitor,
-        integrity::corruption,
-        lease::lessor::Lessor,
-        membership::{address_lookup, peer_address::PeerAddressResolver},
-        migration::MigrationSender,
-        peer_rpc::{leader_client::LocalHandler, versions::PeerVersions},
-        proposal::epoch_fence::EpochFence,
-        rate_limit::LocalUsage,
-        recovery::QuorumRecovery,
-    },
-    raft::{ApplyProgress, ProposeError, Raft, ReadError, VoteReport},
+    admin::AdminRpcHandler,
+    election::{placement::Placement, timing::ElectionTimeoutTuner},
+    integrity::corruption,
+    membership::{address_lookup, peer_address::PeerAddressResolver},
+    recovery::QuorumRecovery,
 };
 use base::{
     proto::peer::{
@@ -34,6 +24,16 @@ use base::{
     },
     types::{LeaseId, MemberId, TraceContext},
 };
+use migration::MigrationSender;
+use node::{
+    compaction::hashes::Hashes,
+    health::HealthMonitor,
+    lease::lessor::Lessor,
+    peer_rpc::{leader_client::LocalHandler, versions::PeerVersions},
+    proposal::epoch_fence::EpochFence,
+    rate_limit::LocalUsage,
+};
+use raft::{ApplyProgress, ProposeError, Raft, ReadError, VoteReport};
 
 /// Maximum number of committed but unapplied entries before new proposals must wait.
 const APPLY_GAP_MAX: u64 = 5000;

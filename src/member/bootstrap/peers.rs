@@ -9,23 +9,20 @@ use bytes::Bytes;
 use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{
-    membership::Members,
-    node::{
-        ExitReason, Options, bootstrap::peer_requests::PeerRequestHandler, peer_rpc::request, spans,
-    },
-    raft::{
-        PAYLOAD_BYTES_MAX,
-        message::RemoteError,
-        transport::{self, PeerFilter, Refusal},
-    },
-};
+use crate::{ExitReason, Options, bootstrap::peer_requests::PeerRequestHandler};
 use base::{
     proto::peer::{self, request::Request},
     sync::watch,
     telemetry::traces,
     types::{ClusterId, MemberId, Timing},
 };
+use node::{peer_rpc::request, spans};
+use raft::{
+    PAYLOAD_BYTES_MAX,
+    message::RemoteError,
+    transport::{self, PeerFilter, Refusal},
+};
+use store::membership::Members;
 
 /// Rejects members that have lost their data, and removed members that Raft no longer needs.
 pub(crate) struct MemberFilter {
@@ -153,8 +150,8 @@ fn payload_bytes_max(request_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::MemberRow;
     use base::proto::etcdserverpb::Member;
+    use store::membership::MemberRow;
 
     /// Member 1 is listed. 2 is removed but still in the Raft configuration. 3 is fully removed.
     fn filter() -> (MemberFilter, watch::Receiver<Option<ExitReason>>) {

@@ -2,18 +2,12 @@
 
 use futures::{FutureExt, future::BoxFuture};
 
-use crate::{
-    membership::{Members, Role},
-    node::{
-        Options,
-        election::witness,
-        integrity::corruption::CorruptionConfig,
-        log_retention::{self, LogRetention},
-    },
-    raft::{Raft, StartError},
-    storage::{Scope, Storage},
-};
-use base::log::LogReader;
+use crate::{Options, election::witness, integrity::corruption::CorruptionConfig};
+use node::log_retention::{self, LogRetention};
+use raft::{Raft, StartError};
+use raft_log::LogReader;
+use storage::{Scope, Storage};
+use store::membership::{Members, Role};
 
 /// Checks that the configured role is consistent with the membership list. A mismatch that a stale
 /// list hides is rejected later by the cluster (`membership/publish.rs`).
@@ -54,7 +48,7 @@ pub(crate) fn retain_log(
     raft: Raft,
     storage: Storage,
     log: LogReader,
-    quota: &crate::node::Quota,
+    quota: &node::Quota,
 ) -> BoxFuture<'static, ()> {
     let (bytes_max, quota) = match options.labels.role() {
         Role::Voter | Role::Read => {

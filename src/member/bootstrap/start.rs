@@ -10,32 +10,22 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{handles::Handles, open::OpenedStorage};
 use crate::{
-    membership::Members,
-    node::{
-        Error, ExitReason, Freshness, Node, Options,
-        bootstrap::{
-            applied_state::AppliedState,
-            peer_requests::PeerRequestHandler,
-            peers::{MemberFilter, delayed_reply, handle_request, transport_options},
-            roles,
-        },
-        compaction::Compactions,
-        election::{placement::Placement, timing::ElectionTimeoutTuner, witness},
-        integrity::corruption::{CorruptionChecker, HashChecker},
-        leadership::transfer_leader,
-        lease::lessor::{self, Lessor},
-        membership::{
-            address_lookup,
-            peer_address::AddressAnnouncer,
-            publish::{MemberAttributes, publish, set_addresses, sync_addresses},
-            reconcile,
-        },
-        memory::MemoryTuner,
-        proposal::pending::PendingProposals,
-        version::VersionInfo,
+    ExitReason, Node, Options,
+    bootstrap::{
+        applied_state::AppliedState,
+        peer_requests::PeerRequestHandler,
+        peers::{MemberFilter, delayed_reply, handle_request, transport_options},
+        roles,
     },
-    raft::{Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError, transport::BoundListener},
-    storage::Storage,
+    election::{placement::Placement, timing::ElectionTimeoutTuner, witness},
+    integrity::corruption::{CorruptionChecker, HashChecker},
+    membership::{
+        address_lookup,
+        peer_address::AddressAnnouncer,
+        publish::{MemberAttributes, publish, set_addresses, sync_addresses},
+        reconcile,
+    },
+    memory::MemoryTuner,
 };
 use base::{
     network::PeerUrl,
@@ -43,6 +33,17 @@ use base::{
     sync::watch,
     types::Timing,
 };
+use node::{
+    Error, Freshness,
+    compaction::Compactions,
+    leadership::transfer_leader,
+    lease::lessor::{self, Lessor},
+    proposal::pending::PendingProposals,
+    version::VersionInfo,
+};
+use raft::{Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError, transport::BoundListener};
+use storage::Storage;
+use store::membership::Members;
 
 type Jobs = Vec<BoxFuture<'static, ()>>;
 

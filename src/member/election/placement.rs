@@ -15,16 +15,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use crate::{
-    membership::{Labels, Members, Role},
-    node::{
-        Options,
-        health::{Eligibility, HealthMonitor},
-        leadership::{leader_ticker, transfer_leader},
-        proposal::Proposer,
-    },
-    raft::{Follower, Raft},
-};
+use crate::Options;
 use base::{
     proto::{
         command::{AccountSet, command::Operation},
@@ -34,6 +25,13 @@ use base::{
     sync::watch,
     types::MemberId,
 };
+use node::{
+    health::{Eligibility, HealthMonitor},
+    leadership::{leader_ticker, transfer_leader},
+    proposal::Proposer,
+};
+use raft::{Follower, Raft};
+use store::membership::{Labels, Members, Role};
 
 /// Interval between checks of leader placement.
 const TICK: Duration = Duration::from_millis(200);

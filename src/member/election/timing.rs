@@ -20,14 +20,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::{
-    membership::{ClusterTiming, Members, Retune, TIMING_DEFAULT, TimingInput, recommend_timing},
-    node::{
-        election::placement::Placement, leadership::leader_ticker, peer_rpc::request,
-        proposal::Proposer,
-    },
-    raft::Raft,
-};
+use crate::election::placement::Placement;
 use base::{
     proto::{
         command::{TimingSet, command::Operation},
@@ -36,6 +29,11 @@ use base::{
     sync::watch,
     telemetry::METRICS,
     types::{MemberId, Timing},
+};
+use node::{leadership::leader_ticker, peer_rpc::request, proposal::Proposer};
+use raft::Raft;
+use store::membership::{
+    ClusterTiming, Members, Retune, TIMING_DEFAULT, TimingInput, recommend_timing,
 };
 
 /// Interval at which the leader polls members, and each member checks for a leader.
@@ -66,7 +64,7 @@ pub enum TimingPolicy {
 
 impl TimingPolicy {
     /// Returns the timing to start with.
-    pub(crate) fn initial(self, agreed: Option<ClusterTiming>) -> Timing {
+    pub fn initial(self, agreed: Option<ClusterTiming>) -> Timing {
         match (self, agreed) {
             (TimingPolicy::Fixed(timing), _) => timing,
             (_, Some(agreed)) => agreed.timing,

@@ -10,15 +10,11 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::{
-    node::{
-        Options, election::placement::Placement, leadership::transfer_leader,
-        peer_rpc::leader_client::LeaderClient,
-    },
-    raft::{Leadership, PROMOTE_LAG_MAX, Raft},
-    storage::share_of_disk,
-};
+use crate::{Options, election::placement::Placement};
 use base::proto::peer::LogShared;
+use node::{leadership::transfer_leader, peer_rpc::leader_client::LeaderClient};
+use raft::{Leadership, PROMOTE_LAG_MAX, Raft};
+use storage::share_of_disk;
 
 /// Delay before a failed leadership transfer is retried.
 const RETRY: Duration = Duration::from_millis(100);

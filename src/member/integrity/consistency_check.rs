@@ -12,16 +12,15 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{Integrity, scrub::first_scrub_delay};
-use crate::{
-    backup,
-    membership::{Members, Role},
-    mvcc::{Head, View},
-    node::{Error, leadership::leader_ticker},
-    storage::off_thread,
-};
 use base::{
     proto::care::{DigestRequest, KindDigest, Mark, Mismatch, admin_peer_request::Query},
     types::{MemberId, Revision},
+};
+use node::{Error, leadership::leader_ticker};
+use storage::off_thread;
+use store::{
+    membership::{Members, Role},
+    mvcc::{Head, View},
 };
 
 /// Timeouts for a member to catch up with the leader, and then to compute each kind of digest.
@@ -186,8 +185,8 @@ fn diff_prefixes<'a>(one: &'a Digest, other: &'a Digest) -> impl Iterator<Item =
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::MemberRow;
     use base::proto::etcdserverpb::Member;
+    use store::membership::MemberRow;
 
     /// In `spec`, a digit is a voter's digest of `b/`, a letter is a learner's, and `?` is an
     /// unresponsive voter.

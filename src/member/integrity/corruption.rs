@@ -10,20 +10,6 @@ use std::{sync::Arc, time::Duration};
 use tracing::{error, info, warn};
 
 use self::verdict::{Hash, Verdict};
-use crate::{
-    alarm::{Alarm, Alarms, Kind},
-    membership::{Members, Role},
-    mvcc,
-    node::{
-        Error,
-        compaction::hashes::Hashes,
-        leadership::leader_ticker,
-        peer_rpc::request,
-        proposal::Proposer,
-        read::{Freshness, Reader},
-    },
-    raft::{Peers, Raft},
-};
 use base::{
     proto::{
         command::command::Operation,
@@ -32,6 +18,20 @@ use base::{
     },
     sync::watch,
     types::{Identity, MemberId, Revision},
+};
+use node::{
+    Error,
+    compaction::hashes::Hashes,
+    leadership::leader_ticker,
+    peer_rpc::request,
+    proposal::Proposer,
+    read::{Freshness, Reader},
+};
+use raft::{Peers, Raft};
+use store::{
+    alarm::{Alarm, Alarms, Kind},
+    membership::{Members, Role},
+    mvcc,
 };
 
 /// Schedule of the corruption checks.

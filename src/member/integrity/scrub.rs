@@ -7,16 +7,15 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 use super::Integrity;
-use crate::{
-    node::{ExitReason, admin_rpc::RPC_TIMEOUT, leadership::transfer_leader},
-    storage::{self, off_thread},
-};
+use crate::{ExitReason, admin_rpc::RPC_TIMEOUT};
 use base::{
     kubernetes,
     proto::care::{LeaveRequest, Mismatch, admin_peer_request::Query},
     telemetry::METRICS,
     types::MemberId,
 };
+use node::leadership::transfer_leader;
+use storage::off_thread;
 
 /// Interval between cheap checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -111,12 +110,12 @@ impl Integrity {
     }
 
     /// Returns whether the local keys differ from the voter majority's. If so, no keys are served.
-    pub(crate) fn is_diverged(&self) -> bool {
+    pub fn is_diverged(&self) -> bool {
         self.divergence.borrow().is_some()
     }
 
     /// Waits until this member has diverged, and returns the difference.
-    pub(crate) async fn wait_diverged(&self) -> String {
+    pub async fn wait_diverged(&self) -> String {
         let mut rx = self.divergence.subscribe();
         let detail = rx.wait_for(Option::is_some).await.ok().and_then(|detail| detail.clone());
         detail.expect("sender is owned by self")

@@ -8,13 +8,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 
-use crate::{membership::Members, node::peer_rpc::request, raft::Raft};
 use base::{
     network::PeerUrl,
     proto::peer::{AddressesReply, AddressesRequest, MemberAddresses},
     sync::watch,
     types::MemberId,
 };
+use node::peer_rpc::request;
+use raft::Raft;
+use store::membership::Members;
 
 /// Polling interval while any member is unreachable.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -34,8 +34,6 @@ use tokio::time::sleep;
 pub use self::rules::NewCluster;
 use self::rules::{Answer, Decision};
 use super::join::{NOT_WANTED, send_join};
-pub use crate::raft::transport::DataSource;
-use crate::raft::transport::{Offer, PeerState, fetch_state, serve_state};
 use base::{
     data_dir::Removal,
     network::{Listener, Network, PeerUrl, Tls},
@@ -43,6 +41,8 @@ use base::{
     sync::watch,
     types::{ClusterId, Identity, MemberId},
 };
+pub use raft::transport::DataSource;
+use raft::transport::{Offer, PeerState, fetch_state, serve_state};
 
 /// Interval between rounds, and between join requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

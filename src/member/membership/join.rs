@@ -14,14 +14,8 @@ use tracing::{info, warn};
 pub(super) use self::rules::NOT_WANTED;
 use self::rules::{ClusterHealth, Step};
 use crate::{
-    membership::{Members, Role, history},
-    node::{
-        Error, Freshness,
-        admin_rpc::{AdminContext, RPC_TIMEOUT},
-        integrity::Integrity,
-        leadership::leader_ticker,
-    },
-    raft::transport::post_join,
+    admin_rpc::{AdminContext, RPC_TIMEOUT},
+    integrity::Integrity,
 };
 use base::{
     network::{Network, PeerUrl, Tls},
@@ -35,6 +29,9 @@ use base::{
     telemetry::METRICS,
     types::{ClusterId, Identity, MemberId},
 };
+use node::{Error, Freshness, leadership::leader_ticker};
+use raft::transport::post_join;
+use store::membership::{Members, Role, history};
 
 /// Interval between join requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -12,13 +12,8 @@ use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 use crate::{
-    membership::Members,
-    node::{
-        Error, ExitReason, Options,
-        membership::{Membership, provisional},
-        peer_rpc::{request, versions::PeerVersions},
-    },
-    raft::{PeerError, Raft},
+    ExitReason, Options,
+    membership::{Membership, provisional},
 };
 use base::{
     network::PeerUrl,
@@ -26,6 +21,12 @@ use base::{
     sync::watch,
     types::MemberId,
 };
+use node::{
+    Error,
+    peer_rpc::{request, versions::PeerVersions},
+};
+use raft::{PeerError, Raft};
+use store::membership::Members;
 
 /// Interval between checks for new peer connections.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -5,12 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tracing::{debug, warn};
 
-use crate::{
-    membership::{self, Labels, Members},
-    node::{Error, ExitReason, Node, Options},
-    raft::{Peers, Raft},
-    state_machine::Rejection,
-};
+use crate::{ExitReason, Node, Options};
 use base::{
     proto::{
         command::{Bootstrap, MemberPublish, command::Operation},
@@ -19,6 +14,10 @@ use base::{
     sync::watch,
     types::MemberId,
 };
+use node::Error;
+use raft::{Peers, Raft};
+use state_machine::Rejection;
+use store::membership::{self, Labels, Members};
 
 /// The attributes that a member publishes to the cluster.
 pub(crate) struct MemberAttributes {

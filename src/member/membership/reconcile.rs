@@ -5,12 +5,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tracing::{info, warn};
 
-use crate::{
-    membership::{Members, Role},
-    node::leadership::{leader_ticker, transfer_leader},
-    raft::Raft,
-};
 use base::{sync::watch, types::MemberId};
+use node::leadership::{leader_ticker, transfer_leader};
+use raft::Raft;
+use store::membership::{Members, Role};
 
 /// Interval between comparisons of the Raft configuration with the membership list.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
@@ -101,8 +99,8 @@ pub(crate) async fn run(raft: Raft, members: watch::Receiver<Arc<Members>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::{Labels, MemberRow};
     use base::proto::etcdserverpb::Member;
+    use store::membership::{Labels, MemberRow};
 
     /// `listed` holds IDs, with suffix `l` for learners and `w` for witnesses. `raft` is `voters |
     /// learners | ready learners`, with prefix `joint` for a joint configuration.

@@ -2,8 +2,9 @@
 
 use indicatif::HumanBytes;
 
-use crate::{node::migration::cutover::CutoverResult, state_machine::REVISION_BUMP};
+use crate::cutover::CutoverResult;
 use base::proto::connect::{ClusterReport, Stage, Standby};
+use state_machine::REVISION_BUMP;
 
 /// `standby` is the prefix to migrate, empty for all keys, or `None` to only monitor.
 pub(super) fn connect(
@@ -106,7 +107,7 @@ pub(super) fn delete(name: &str, standby: &Standby, is_raised: bool) -> Vec<Stri
 }
 
 /// Explains a divergence and its remedy. `loss` describes data that only the source may have.
-pub(in crate::node::migration) fn diverged(standby: &Standby, loss: Option<String>) -> String {
+pub(crate) fn diverged(standby: &Standby, loss: Option<String>) -> String {
     let Standby { name, divergence, .. } = standby;
     let first =
         loss.map_or(String::new(), |loss| format!("{loss}; save what must be kept, and then "));

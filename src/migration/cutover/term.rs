@@ -6,11 +6,9 @@
 
 use tracing::info;
 
-use crate::node::{
-    migration::{error::MigrationError, sync::SyncTask},
-    uncancelled,
-};
+use crate::{error::MigrationError, sync::SyncTask};
 use base::proto::etcdserverpb::ResponseHeader;
+use node::uncancelled;
 
 impl SyncTask {
     /// Triggers an election if needed to reach the term in the source's `header`.

@@ -9,7 +9,6 @@ use std::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::source_client::{self, Link};
 use base::{
     proto::{
         connect::{ClusterReport, HotKey, KindOfKeys},
@@ -18,6 +17,7 @@ use base::{
     },
     types::{KINDS_MAX, kind_of},
 };
+use source_client::Link;
 
 /// Length of a counting window. Reports cover 1 to 2 windows.
 const WINDOW: Duration = Duration::from_secs(300);

@@ -7,17 +7,13 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use super::late_writes::{LISTED_KEYS_MAX, format_keys};
-use crate::{
-    node::{
-        Freshness,
-        migration::{error::MigrationError, sync::SyncTask},
-    },
-    source_client::Link,
-};
+use crate::{error::MigrationError, sync::SyncTask};
 use base::{
     proto::{etcdserverpb::LeaseTimeToLiveResponse, peer::Forwarded},
     types::LeaseId,
 };
+use node::Freshness;
+use source_client::Link;
 
 /// Smaller increases may be due to clock drift.
 const MARGIN: Duration = Duration::from_millis(250);

@@ -10,22 +10,19 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::{
-    membership::Role,
-    mvcc::{self, Change},
-    node::{
-        Freshness,
-        migration::{
-            error::MigrationError,
-            sync::{SyncTask, follow::POLL_HISTORY},
-        },
-        peer_rpc::request,
-    },
-    state_machine::View,
-    storage::off_thread,
+    error::MigrationError,
+    sync::{SyncTask, follow::POLL_HISTORY},
 };
 use base::{
     proto::peer::Forwarded,
     types::{KeyRange, MemberId, Revision},
+};
+use node::{Freshness, peer_rpc::request};
+use state_machine::View;
+use storage::off_thread;
+use store::{
+    membership::Role,
+    mvcc::{self, Change},
 };
 
 /// Bytes of history per read.

@@ -8,21 +8,17 @@ use std::collections::{BTreeSet, HashSet};
 use bytes::Bytes;
 
 use crate::{
-    mvcc,
-    node::{
-        Freshness,
-        migration::{
-            error::MigrationError,
-            sync::{SyncTask, compare::Verdict},
-        },
-    },
-    source_client::{self, Link},
-    storage::off_thread,
+    error::MigrationError,
+    sync::{SyncTask, compare::Verdict},
 };
 use base::{
     proto::{etcdserverpb::WatchCreateRequest, mvccpb::KeyValue},
     types::Revision,
 };
+use node::Freshness;
+use source_client::Link;
+use storage::off_thread;
+use store::mvcc;
 
 /// Maximum number of keys listed in a message.
 pub(crate) const LISTED_KEYS_MAX: usize = 20;

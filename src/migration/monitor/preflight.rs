@@ -2,8 +2,9 @@
 
 use indicatif::HumanBytes;
 
-use crate::{migration::Rejection, node::migration::sync::follow::COPIES_MAX};
+use crate::sync::follow::COPIES_MAX;
 use base::{proto::connect::ClusterReport, types::Version};
+use store::migration::Rejection;
 
 /// Range of etcd versions whose file format and API are supported.
 const OLDEST: &str = "3.4";

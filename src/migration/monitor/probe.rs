@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 
-use crate::source_client::{Error, SourceClient};
 use base::{
     proto::{
         connect::{CertificateEnd, ClusterReport, Connection, Connectivity, SourceMember},
@@ -13,6 +12,7 @@ use base::{
     tls::x509,
     types::Version,
 };
+use source_client::{Error, SourceClient};
 
 /// Timeout for each endpoint's status, so that a dead endpoint does not stall the probe.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);

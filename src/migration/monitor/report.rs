@@ -3,18 +3,12 @@
 use std::time::Duration;
 
 use super::preflight::{self, LocalState};
-use crate::{
-    migration::Rejection,
-    node::{
-        Freshness,
-        migration::{
-            admin::steps, error::MigrationError, supervisor::MigrationSupervisor, sync::SyncTask,
-        },
-    },
-    state_machine::{self, COMPACTION_KEY, View},
-    storage::free_bytes,
-};
+use crate::{admin::steps, error::MigrationError, supervisor::MigrationSupervisor, sync::SyncTask};
 use base::proto::connect::{ClusterReport, Stage, Standby, StandbyReport};
+use node::Freshness;
+use state_machine::{COMPACTION_KEY, View};
+use storage::free_bytes;
+use store::migration::Rejection;
 
 /// Time for which a direct lease renewal on the source is reported after cutover.
 const RENEWAL_WINDOW: Duration = Duration::from_secs(600);

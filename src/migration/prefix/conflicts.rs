@@ -9,20 +9,15 @@ use tokio::time::Instant;
 
 use super::PAGE_KEYS;
 use crate::{
-    migration::prefix::bounds,
-    mvcc,
-    node::{
-        Freshness,
-        migration::{
-            error::MigrationError,
-            monitor::late_writes::{LISTED_KEYS_MAX, format_keys},
-            sync::{SyncTask, pace},
-        },
-    },
-    source_client::Link,
-    storage::off_thread,
+    error::MigrationError,
+    monitor::late_writes::{LISTED_KEYS_MAX, format_keys},
+    sync::{SyncTask, pace},
 };
 use base::proto::etcdserverpb::RangeRequest;
+use node::Freshness;
+use source_client::Link;
+use storage::off_thread;
+use store::{migration::prefix::bounds, mvcc};
 
 /// Minimum interval between scans.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -41,7 +36,7 @@ impl SyncTask {
 
     /// Rejects a rollback that would undo changes on the source. Only warns if the whole prefix is
     /// gone, as after a cleanup by the operator.
-    pub(in crate::node::migration) async fn check_conflicts(
+    pub(crate) async fn check_conflicts(
         &self,
         link: &Link,
     ) -> Result<Option<String>, MigrationError> {

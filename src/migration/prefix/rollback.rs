@@ -12,20 +12,10 @@ use prost::Message;
 
 use super::Comparison;
 use crate::{
-    migration::Rejection,
-    mvcc,
-    node::{
-        Freshness,
-        migration::{
-            cutover::CutoverResult,
-            error::MigrationError,
-            reverse_sync::mod_revision_is,
-            sync::{SyncTask, leases},
-        },
-    },
-    source_client::Link,
-    state_machine::View,
-    storage::off_thread,
+    cutover::CutoverResult,
+    error::MigrationError,
+    reverse_sync::mod_revision_is,
+    sync::{SyncTask, leases},
 };
 use base::proto::{
     connect::Stage,
@@ -34,6 +24,11 @@ use base::proto::{
         compare::CompareResult, request_op::Request,
     },
 };
+use node::Freshness;
+use source_client::Link;
+use state_machine::View;
+use storage::off_thread;
+use store::{migration::Rejection, mvcc};
 
 /// Each put of this key advances the source by one revision. Its mod revision is also a fencing
 /// token that every rollback write compares, so an abandoned attempt has no effect once another has
@@ -64,10 +59,7 @@ impl SyncTask {
     ///
     /// # Errors
     /// Fails if the gap is too large to close.
-    pub(in crate::node::migration) async fn source_lag(
-        &self,
-        link: &Link,
-    ) -> Result<i64, MigrationError> {
+    pub(crate) async fn source_lag(&self, link: &Link) -> Result<i64, MigrationError> {
         match (self.head() - link.head().await?.revision).max(0) {
             lag if lag > ADVANCE_MAX => Err(MigrationError::FarAhead(lag)),
             lag => Ok(lag),
@@ -77,7 +69,7 @@ impl SyncTask {
     /// Returns whether the rollback that started this epoch was in progress on the source at
     /// `revision`. The two sides differ at such a revision, so the marker proves the source's
     /// identity instead.
-    pub(in crate::node::migration) async fn is_rolling_back_at(
+    pub(crate) async fn is_rolling_back_at(
         &self,
         link: &Link,
         revision: i64,
@@ -101,7 +93,7 @@ impl SyncTask {
     }
 
     /// Rolls the prefix back to the source. With `force`, overwrites direct writes.
-    pub(in crate::node::migration) async fn roll_back_prefix(
+    pub(crate) async fn roll_back_prefix(
         &self,
         link: &Link,
         force: bool,

@@ -5,14 +5,14 @@
 //! depends on the source's cores and load, so both sizes adapt to the last round.
 
 /// Maximum revisions per chain. A round creates this many even if the source reorders arbitrarily.
-pub(in crate::node::migration) const CHAIN_MAX: usize = 16;
+pub(crate) const CHAIN_MAX: usize = 16;
 
 /// etcd handles the last of the requests that it reads together first, so some reordering always
 /// occurs.
 const CHAIN_MIN: usize = 4;
 
 /// Maximum revisions per round.
-pub(in crate::node::migration) const ROUND_MAX: usize = 128;
+pub(crate) const ROUND_MAX: usize = 128;
 
 /// Round and chain lengths for the next round, in revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,16 +6,7 @@
 use bytes::Bytes;
 
 use super::{diverged_at, txns};
-use crate::{
-    mvcc,
-    node::{
-        Freshness,
-        migration::{error::MigrationError, sync::SyncTask},
-    },
-    source_client::{self, Link},
-    state_machine::View,
-    storage::off_thread,
-};
+use crate::{error::MigrationError, sync::SyncTask};
 use base::{
     proto::{
         etcdserverpb::{
@@ -26,6 +17,11 @@ use base::{
     },
     types::{KeyRange, Revision},
 };
+use node::Freshness;
+use source_client::Link;
+use state_machine::View;
+use storage::off_thread;
+use store::mvcc;
 
 /// The smallest requests that can create a revision.
 struct Requests {

@@ -17,10 +17,6 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::batch_size::Pacer;
-use crate::{
-    mvcc::{self, Change},
-    state_machine::View,
-};
 use base::{
     proto::{
         etcdserverpb::{
@@ -34,6 +30,8 @@ use base::{
     },
     types::{KeyRange, LeaseId, Revision},
 };
+use state_machine::View;
+use store::mvcc::{self, Change};
 
 /// Maximum size of a chain, unless a single revision is larger.
 const CHAIN_BYTES: usize = 64 << 10;
@@ -140,7 +138,7 @@ pub(super) fn applied_revision(resp: &TxnResponse, last: i64) -> Option<i64> {
 }
 
 /// Converts a count of revisions to a revision offset.
-pub(in crate::node::migration) fn to_i64(revisions: usize) -> i64 {
+pub(crate) fn to_i64(revisions: usize) -> i64 {
     i64::try_from(revisions).expect("a round is short")
 }
 
@@ -158,7 +156,7 @@ fn is_put(kv: &KeyValue) -> bool {
 }
 
 /// Returns a compare on the mod revision of `key`; 0 matches a missing key.
-pub(in crate::node::migration) fn mod_revision_is(key: &Bytes, revision: i64) -> Compare {
+pub(crate) fn mod_revision_is(key: &Bytes, revision: i64) -> Compare {
     Compare {
         key: key.clone(),
         target: CompareTarget::Mod.into(),

@@ -5,19 +5,17 @@ use std::collections::HashSet;
 use tokio::time::{Instant, sleep};
 
 use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
-use crate::{
-    migration::Rejection as StandbyError,
-    node::{Error, Freshness, TimeToLive},
-    source_client::{self, Link},
-    state_machine::View,
-};
 use base::{
     proto::{connect::Stage, etcdserverpb::LeaseTimeToLiveRequest},
     types::LeaseId,
 };
+use node::{Error, Freshness, TimeToLive};
+use source_client::Link;
+use state_machine::View;
+use store::migration::Rejection as StandbyError;
 
 impl RequestRouter {
-    /// Routed version of [`Leases::keep_alive`](crate::node::Leases::keep_alive).
+    /// Routed version of [`Leases::keep_alive`](node::Leases::keep_alive).
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         let remote = |link: Link, read_only| async move {
             if read_only {
@@ -31,7 +29,7 @@ impl RequestRouter {
         self.dispatch(|| self.deps().leases.keep_alive(id), remote, Option::or).await
     }
 
-    /// Routed version of [`Leases::time_to_live`](crate::node::Leases::time_to_live).
+    /// Routed version of [`Leases::time_to_live`](node::Leases::time_to_live).
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
         let remote = |link: Link, _| async move {
             let resp = link.call(LeaseTimeToLiveRequest { id: id.get(), keys: false }).await?;
@@ -41,7 +39,7 @@ impl RequestRouter {
         self.dispatch(|| self.deps().leases.time_to_live(id), remote, Option::or).await
     }
 
-    /// Routed version of [`Leases::list`](crate::node::Leases::list).
+    /// Routed version of [`Leases::list`](node::Leases::list).
     pub async fn leases(&self) -> Result<(View, Vec<LeaseId>), Error> {
         let remote = |link: Link, _| async move {
             link.head().await?;

@@ -7,11 +7,9 @@ use tokio::{
 };
 
 use super::{RETRY, RequestRouter, check_follows, lock, rejected};
-use crate::{
-    migration::Rejection as StandbyError,
-    node::{Error, Freshness, ReadView, StalenessBound, read::coalesce},
-};
 use base::{proto::connect::Stage, types::Revision};
+use node::{Error, Freshness, ReadView, StalenessBound, read::coalesce};
+use store::migration::Rejection as StandbyError;
 
 /// Maximum reads queued for the next batch. Further reads block.
 pub(super) const QUEUE_MAX: usize = 4096;

@@ -10,12 +10,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::{RETRY, RequestRouter, Route, check_follows, lock, rejected, writes};
-use crate::{
-    migration::{KeyedRequest, Rejection as StandbyError, Side},
-    node::{Caller, Error, Freshness, migration::sync::leases},
-    source_client::{self, Link, ResponseStream, UnaryRpc},
-    state_machine::{COMPACTION_KEY, Rejection, Reply},
-};
+use crate::sync::leases;
 use base::{
     proto::{
         command::command::Operation,
@@ -26,18 +21,22 @@ use base::{
     },
     types::{LeaseId, Revision},
 };
+use node::{Caller, Error, Freshness};
+use source_client::{Link, ResponseStream, UnaryRpc};
+use state_machine::{COMPACTION_KEY, Rejection, Reply};
+use store::migration::{KeyedRequest, Rejection as StandbyError, Side};
 
 /// Timeout for a read on the source; long enough for a large list.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl RequestRouter {
     /// Returns whether only a prefix is being migrated.
-    pub(crate) fn has_prefix(&self) -> bool {
+    pub fn has_prefix(&self) -> bool {
         !self.deps().connections.borrow().standby.prefix.is_empty()
     }
 
     /// Waits until no prefix migration is active, so that all keys are served locally.
-    pub(crate) async fn wait_no_prefix(&self) {
+    pub async fn wait_no_prefix(&self) {
         self.wait_for(|s| s.prefix.is_empty()).await;
     }
 
@@ -45,7 +44,7 @@ impl RequestRouter {
     ///
     /// # Errors
     /// Fails if the request spans both sides.
-    pub(crate) fn side(&self, request: &impl KeyedRequest) -> Result<Side, Error> {
+    pub fn side(&self, request: &impl KeyedRequest) -> Result<Side, Error> {
         request.side(&self.deps().connections.borrow().standby.prefix).map_err(rejected)
     }
 
@@ -53,7 +52,7 @@ impl RequestRouter {
     ///
     /// # Errors
     /// Fails if the request includes unmigrated keys.
-    pub(crate) fn check_local(&self, request: &impl KeyedRequest) -> Result<(), Error> {
+    pub fn check_local(&self, request: &impl KeyedRequest) -> Result<(), Error> {
         request.check_local(&self.deps().connections.borrow().standby.prefix).map_err(rejected)
     }
 
@@ -61,7 +60,7 @@ impl RequestRouter {
     ///
     /// # Errors
     /// Fails if the source returns an error or is unreachable.
-    pub(crate) async fn forward_read<Q: UnaryRpc>(&self, read: Q) -> Result<Q::Response, Error> {
+    pub async fn forward_read<Q: UnaryRpc>(&self, read: Q) -> Result<Q::Response, Error> {
         let deadline = self.deadline();
         loop {
             match self.link(deadline).await?.call_timeout(read.clone(), READ_TIMEOUT).await {
@@ -77,7 +76,7 @@ impl RequestRouter {
     ///
     /// # Errors
     /// Same as [`RequestRouter::forward_read`].
-    pub(crate) async fn forward_stream<Q, A>(
+    pub async fn forward_stream<Q, A>(
         &self,
         path: &'static str,
         requests: impl Stream<Item = Q> + Send + 'static,
@@ -114,7 +113,7 @@ impl RequestRouter {
                 // Not cancellable: the lease must be revoked on both sides or on neither.
                 let (this, caller, revoke) = (self.clone(), caller.clone(), *revoke);
                 let both = async move { this.revoke(&caller, revoke).await };
-                return crate::node::uncancelled(both).await;
+                return node::uncancelled(both).await;
             }
             _ => return Err(rejected(StandbyError::AuthChange)),
         }

@@ -5,12 +5,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
-use crate::{
-    migration::Rejection as StandbyError,
-    node::{Caller, Error, Freshness, Operation, redirect, uncancelled},
-    source_client::{self, Link},
-    state_machine::{Compaction, Rejection, Reply},
-};
 use base::{
     proto::{
         command::command,
@@ -19,6 +13,10 @@ use base::{
     },
     types::Revision,
 };
+use node::{Caller, Error, Freshness, Operation, redirect, uncancelled};
+use source_client::Link;
+use state_machine::{Compaction, Rejection, Reply};
+use store::migration::Rejection as StandbyError;
 
 /// Time that a compaction waits for the source to receive the revisions it removes.
 const COMPACTION_WAIT: Duration = Duration::from_secs(2);
@@ -33,7 +31,7 @@ pub(super) struct SourceReply {
 }
 
 impl RequestRouter {
-    /// Like [`Proposer::propose`](crate::node::Proposer::propose), on whichever side accepts
+    /// Like [`Proposer::propose`](node::Proposer::propose), on whichever side accepts
     /// writes.
     pub async fn propose<O: Operation>(
         &self,
@@ -51,7 +49,7 @@ impl RequestRouter {
     /// Compacts the local history only, without forwarding to the source.
     ///
     /// # Errors
-    /// Same as [`Proposer::propose`](crate::node::Proposer::propose).
+    /// Same as [`Proposer::propose`](node::Proposer::propose).
     pub async fn compact_local(&self, compaction: CompactionRequest) -> Result<Revision, Error> {
         if self.stage() == Stage::Moved && !self.has_prefix() {
             self.wait_for_sync(&compaction).await;

@@ -11,15 +11,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{Result, SyncTask, pace};
-use crate::{
-    mvcc,
-    node::{
-        Freshness,
-        migration::{error::MigrationError, monitor::probe::unix_secs},
-    },
-    source_client::Link,
-    storage::off_thread,
-};
+use crate::{error::MigrationError, monitor::probe::unix_secs};
 use base::{
     proto::{
         connect::{SourceState, mirror::Change},
@@ -28,6 +20,10 @@ use base::{
     },
     types::{KeyRange, Revision},
 };
+use node::Freshness;
+use source_client::Link;
+use storage::off_thread;
+use store::mvcc;
 
 /// Minimum interval between comparisons.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -7,16 +7,15 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 use super::{Result, SyncTask, users::users_of};
-use crate::{
-    etcd_format::SourceSnapshot,
-    node::{Freshness, migration::error::MigrationError},
-    source_client::Link,
-    storage::off_thread,
-};
+use crate::error::MigrationError;
 use base::{
     proto::connect::{CopyEnd, CopyPart, mirror::Change},
     types::Revision,
 };
+use etcd_format::SourceSnapshot;
+use node::Freshness;
+use source_client::Link;
+use storage::off_thread;
 
 /// Number of 1 MiB parts per proposal batch, and also the read-ahead depth.
 const BATCH_PARTS: usize = 8;

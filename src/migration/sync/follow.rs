@@ -12,10 +12,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::{Result, SyncTask, leases, pace};
-use crate::{
-    node::{Freshness, migration::error::MigrationError},
-    source_client::{self, Link, SourceWatch},
-};
+use crate::error::MigrationError;
 use base::{
     proto::{
         connect::{MirroredLease, MirroredRevision, Stage, mirror::Change},
@@ -23,6 +20,8 @@ use base::{
     },
     types::{LeaseId, Revision},
 };
+use node::Freshness;
+use source_client::{Link, SourceWatch};
 
 /// Interval between polls of the source.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

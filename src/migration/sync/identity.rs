@@ -9,19 +9,15 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
 use super::{Result, SyncTask, compare::Verdict};
-use crate::{
-    etcd_format::{Overlap, SourceSnapshot},
-    node::{
-        Freshness,
-        migration::{cutover::CATCH_UP_MAX, error::MigrationError},
-    },
-    source_client::Link,
-    storage::off_thread,
-};
+use crate::{cutover::CATCH_UP_MAX, error::MigrationError};
 use base::proto::{
     connect::{Stage, Standby},
     etcdserverpb::ResponseHeader,
 };
+use etcd_format::{Overlap, SourceSnapshot};
+use node::Freshness;
+use source_client::Link;
+use storage::off_thread;
 
 /// Time that writes and renewals wait for a full comparison when the latest revisions match and
 /// nothing else is suspect. On timeout, the comparison is repeated in the background.

@@ -12,15 +12,11 @@ use bytes::Bytes;
 use tracing::info;
 
 use super::{Result, SyncTask, compare::first_changes};
-use crate::{
-    node::{
-        Freshness,
-        migration::reverse_sync::{CHAIN_MAX, ROUND_MAX, to_i64},
-    },
-    source_client::Link,
-    storage::off_thread,
-};
+use crate::reverse_sync::{CHAIN_MAX, ROUND_MAX, to_i64};
 use base::proto::etcdserverpb::CompactionRequest;
+use node::Freshness;
+use source_client::Link;
+use storage::off_thread;
 
 /// Maximum number of key creations tracked. The oldest are dropped first.
 const TRACKED_MAX: usize = 1024;

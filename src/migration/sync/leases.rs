@@ -15,10 +15,7 @@ use futures::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Result, SyncTask};
-use crate::{
-    node::{Freshness, migration::error::MigrationError},
-    source_client::{self, Link},
-};
+use crate::error::MigrationError;
 use base::{
     proto::{
         connect::{MirroredLease, MirroredLeases, mirror::Change},
@@ -28,6 +25,8 @@ use base::{
     },
     types::LeaseId,
 };
+use node::Freshness;
+use source_client::Link;
 
 /// Maximum concurrent per-lease RPCs.
 const CONCURRENCY: usize = 64;

@@ -8,17 +8,13 @@ use tokio::time::timeout;
 
 use super::{Result, SyncTask};
 use crate::{
-    mvcc,
-    node::{
-        Freshness,
-        migration::{
-            error::MigrationError,
-            monitor::late_writes::{LISTED_KEYS_MAX, format_keys},
-        },
-    },
-    storage::off_thread,
+    error::MigrationError,
+    monitor::late_writes::{LISTED_KEYS_MAX, format_keys},
 };
 use base::proto::{connect::MirroredRevision, etcdserverpb::RangeRequest, mvccpb::KeyValue};
+use node::Freshness;
+use storage::off_thread;
+use store::mvcc;
 
 /// Time that a cutover waits for the scan of all values.
 const SCAN_WAIT: Duration = Duration::from_secs(120);

@@ -8,18 +8,17 @@ use bytes::Bytes;
 use tracing::info;
 
 use super::{Result, SyncTask};
-use crate::{
-    auth::ROOT,
-    node::{Freshness, migration::error::MigrationError},
-    source_client::{Link, MIGRATION_USER},
-    storage::off_thread,
-};
+use crate::error::MigrationError;
 use base::proto::{
     authpb::User,
     command::command::Operation,
     connect::{ConnectionSet, Source},
     etcdserverpb::{AuthUserDeleteRequest, AuthUserGetRequest, AuthUserListRequest},
 };
+use node::Freshness;
+use source_client::{Link, MIGRATION_USER};
+use storage::off_thread;
+use store::auth::ROOT;
 
 /// bcrypt's minimum. A password of 128 random bits needs no stretching.
 const BCRYPT_COST: u32 = 4;

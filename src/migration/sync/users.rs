@@ -4,13 +4,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 
 use super::{Result, SyncTask};
-use crate::{
-    auth::{self, ROOT},
-    etcd_format::SourceSnapshot,
-    node::{Freshness, migration::error::MigrationError},
-    source_client::{self, Link, MIGRATION_USER},
-    storage::off_thread,
-};
+use crate::error::MigrationError;
 use base::proto::{
     authpb::{Role, User},
     connect::{MirroredUsers, PushedUsers, mirror::Change},
@@ -22,6 +16,11 @@ use base::proto::{
         AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
     },
 };
+use etcd_format::SourceSnapshot;
+use node::Freshness;
+use source_client::{Link, MIGRATION_USER};
+use storage::off_thread;
+use store::auth::{self, ROOT};
 
 impl SyncTask {
     /// Returns whether the source's users match the local ones. Returns `None` for etcd 3.4, which

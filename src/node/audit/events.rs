@@ -11,18 +11,16 @@ use super::{
     AuditDeps, Auditor, QUEUE_MAX, QueuedEvent,
     writer::{INTERVAL, Stream, report, write},
 };
-use crate::{
-    audit::{
-        self, EVENTS,
-        chain::{Chain, Destination, LineHash},
-        line::Line,
-    },
-    membership::history,
+use audit::{
+    EVENTS,
+    chain::{Chain, Destination, LineHash},
+    line::Line,
 };
 use base::{
     proto::mark::{format_time, now_ms},
     types::KeyRange,
 };
+use store::membership::history;
 
 /// Keys in events are cut to this length, since a denied client chooses them.
 const KEY_BYTES_MAX: usize = 1024;

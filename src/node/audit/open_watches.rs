@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{AuditEvent, Auditor, QueuedEvent};
-use crate::node::Client;
+use crate::Client;
 use base::{
     proto::{audit::AuditSet, mark::now_ms},
     types::KeyRange,
@@ -40,12 +40,12 @@ pub struct AuditedWatch {
 
 impl Auditor {
     /// Returns whether this member has an audit log, even if auditing is disabled.
-    pub(crate) fn has_log(&self) -> bool {
+    pub fn has_log(&self) -> bool {
         self.0.queue.is_some()
     }
 
     /// Logs a watch now if its keys are audited, and again whenever they become so.
-    pub(crate) fn open_watch(
+    pub fn open_watch(
         &self,
         (client, user): (Client, String),
         method: &'static str,

@@ -9,17 +9,14 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{AuditDeps, Auditor, QueuedEvent, events};
-use crate::{
-    audit::{self, CHANGES, EVENTS, chain::Chain, export::Exporter},
-    membership::history,
-    mvcc,
-    node::Freshness,
-    storage::{self, no_yield_if, off_thread},
-};
+use crate::Freshness;
+use audit::{CHANGES, EVENTS, chain::Chain, export::Exporter};
 use base::{
     dependency::{Dependency, Kind, STALL_TIME},
     telemetry::METRICS,
 };
+use storage::{no_yield_if, off_thread};
+use store::{membership::history, mvcc};
 
 /// Interval between writes.
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);

@@ -71,7 +71,7 @@ impl Jwt {
     }
 
     /// Returns a signed token, or `None` without a private key.
-    pub(super) fn sign(&self, user: &str, auth_revision: u64) -> Option<String> {
+    pub fn sign(&self, user: &str, auth_revision: u64) -> Option<String> {
         let header = json!({ "alg": self.method.name(), "typ": "JWT" });
         let expires = unix_now().saturating_add(self.ttl).as_secs();
         let claims = json!({ "username": user, "revision": auth_revision, "exp": expires });
@@ -83,7 +83,7 @@ impl Jwt {
     }
 
     /// Returns the user and auth revision if `token` is currently valid.
-    pub(super) fn verify(&self, token: &str) -> Option<(String, u64)> {
+    pub fn verify(&self, token: &str) -> Option<(String, u64)> {
         self.verify_at(token, unix_now())
     }
 

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::Jwt;
-use crate::settings::Settings;
+use settings::Settings;
 
 /// Authentication options from the flags.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ impl Default for Options {
 
 impl Options {
     /// Returns the TTL of simple tokens, or zero for other providers.
-    pub(crate) fn token_ttl(&self) -> Duration {
+    pub fn token_ttl(&self) -> Duration {
         match self.tokens {
             TokenKind::Simple { ttl } => ttl,
             TokenKind::None | TokenKind::Jwt(_) => Duration::ZERO,

@@ -6,7 +6,7 @@ use bcrypt::Version;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use crate::node::Error;
+use crate::Error;
 
 /// Maximum password length that etcd accepts.
 const PASSWORD_BYTES_MAX: usize = 72;

@@ -14,7 +14,7 @@ use aws_lc_rs::digest::{self, SHA256};
 use rand::seq::IndexedRandom;
 use tokio::time::Instant;
 
-use crate::auth::Change;
+use store::auth::Change;
 
 const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 const SECRET_LENGTH: usize = 16;
@@ -60,7 +60,7 @@ pub(super) fn digest(secret: &str) -> Digest {
 
 /// The live tokens on this member. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Tokens {
+pub struct Tokens {
     ttl: Duration,
     table: Arc<Mutex<TokenTable>>,
 }
@@ -82,12 +82,12 @@ struct Session {
 }
 
 impl Tokens {
-    pub(crate) fn new(ttl: Duration) -> Tokens {
+    pub fn new(ttl: Duration) -> Tokens {
         Tokens { ttl, table: Arc::default() }
     }
 
     /// Applies an auth change. Called by the applier in log order.
-    pub(crate) fn apply(&self, change: &Change, now: Instant) {
+    pub fn apply(&self, change: &Change, now: Instant) {
         let mut table = self.lock();
         match change {
             Change::Enabled | Change::Disabled => *table = TokenTable::default(),

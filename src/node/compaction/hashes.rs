@@ -2,23 +2,21 @@
 
 use std::time::Instant;
 
-use crate::{
-    mvcc::{self, HashKv},
-    node::compaction::Compactions,
-    state_machine::View,
-    storage::{Storage, off_thread},
-};
+use crate::compaction::Compactions;
 use base::{telemetry::METRICS, types::Revision};
+use state_machine::View;
+use storage::{Storage, off_thread};
+use store::mvcc::{self, HashKv};
 
 /// Computes hashes of the local key space. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Hashes {
+pub struct Hashes {
     storage: Storage,
     compactions: Compactions,
 }
 
 impl Hashes {
-    pub(crate) fn new(storage: Storage, compactions: Compactions) -> Hashes {
+    pub fn new(storage: Storage, compactions: Compactions) -> Hashes {
         Hashes { storage, compactions }
     }
 
@@ -27,7 +25,7 @@ impl Hashes {
     ///
     /// # Errors
     /// Fails if the revision is compacted or in the future, or the store cannot be read.
-    pub(crate) async fn at(&self, revision: i64) -> Result<(HashKv, Revision), mvcc::Error> {
+    pub async fn at(&self, revision: i64) -> Result<(HashKv, Revision), mvcc::Error> {
         let view = View::new(self.storage.snapshot())?;
         let current = view.keys().revision();
         if let Some(hash) = self.compactions.hash_at(revision) {
@@ -40,7 +38,7 @@ impl Hashes {
     }
 
     /// Returns the cached compaction hashes, oldest first.
-    pub(crate) fn compaction_hashes(&self) -> Vec<HashKv> {
+    pub fn compaction_hashes(&self) -> Vec<HashKv> {
         self.compactions.hashes()
     }
 }

@@ -9,16 +9,14 @@ use super::{
     timeline::Timeline,
     tracker::Tracker,
 };
-use crate::{
-    membership::Members,
-    raft::{Leadership, Raft},
-};
 use base::{
     proto::{activity::EventKind, etcdserverpb::Member, health::Condition},
     sync::watch,
     telemetry::METRICS,
     types::MemberId,
 };
+use raft::{Leadership, Raft};
+use store::membership::Members;
 
 /// Time for a starting member to reach a quorum before it warns.
 const CONNECT_TIME_MS: u64 = 5000;

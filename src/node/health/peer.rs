@@ -6,11 +6,11 @@ use super::{
     limits::Limits,
     timers::{HoldDown, Timer},
 };
-use crate::raft::LinkProgress;
 use base::{
     proto::health::{Condition, HealthReport},
     types::MemberId,
 };
+use raft::LinkProgress;
 
 /// Whether a peer responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -14,11 +14,11 @@ const EVENTS_MAX: usize = 200;
 
 /// Events and their times, oldest first. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Timeline(Arc<Mutex<VecDeque<(Instant, ActivityEvent)>>>);
+pub struct Timeline(Arc<Mutex<VecDeque<(Instant, ActivityEvent)>>>);
 
 impl Timeline {
     /// Records an event that happens now. All members must use the same `summary` for it.
-    pub(crate) fn push(&self, kind: EventKind, summary: String, cause: &str) {
+    pub fn push(&self, kind: EventKind, summary: String, cause: &str) {
         let event =
             ActivityEvent { age_ms: 0, kind: kind.into(), summary, cause: cause.to_owned() };
         let mut events = self.events();
@@ -29,7 +29,7 @@ impl Timeline {
     }
 
     /// Returns the events of the last `span`, oldest first.
-    pub(crate) fn recent(&self, span: Duration) -> Vec<ActivityEvent> {
+    pub fn recent(&self, span: Duration) -> Vec<ActivityEvent> {
         let with_age = |(at, event): &(Instant, ActivityEvent)| {
             let age = Some(at.elapsed()).filter(|age| *age <= span)?;
             Some(ActivityEvent { age_ms: age.as_millis() as u64, ..event.clone() })

@@ -10,17 +10,17 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use self::succession::{Eligibility, StepDown};
+pub use self::succession::{Eligibility, StepDown};
 use super::{
     limits::{Limits, PEER_DELAY_FACTOR, STALL_FATAL, STALL_REPORTED},
     peer::{Contact, Peer},
     timers::{Lag, RecentMax, Timer},
 };
-use crate::raft::{Leadership, LinkProgress, Progress};
 use base::{
     proto::health::{Condition, HealthReport, MemberHealthState},
     types::{MemberId, Timing},
 };
+use raft::{Leadership, LinkProgress, Progress};
 
 /// A member's health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -27,14 +27,7 @@ use tokio::{
 };
 
 use self::{timers::Timers, unapplied::UnappliedRevokes};
-use crate::{
-    lease::{self, Cadence, ExpiryQueue, Lease},
-    membership::Members,
-    migration::Connections,
-    node::lease::TTL_DEFERRED,
-    raft::{ProposeError, Raft},
-    state_machine::baseline_command,
-};
+use crate::lease::TTL_DEFERRED;
 use base::{
     proto::{
         command::command::Operation,
@@ -43,6 +36,13 @@ use base::{
     sync::watch,
     telemetry::METRICS,
     types::LeaseId,
+};
+use raft::{ProposeError, Raft};
+use state_machine::baseline_command;
+use store::{
+    lease::{self, Cadence, ExpiryQueue, Lease},
+    membership::Members,
+    migration::Connections,
 };
 
 /// Maximum interval between checks for expired leases; below the minimum lease TTL.
@@ -62,7 +62,7 @@ const CHECKPOINT_POLL: Duration = Duration::from_millis(100);
 
 /// Tracks the remaining TTL of leases while this member is the leader. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Lessor {
+pub struct Lessor {
     raft: Raft,
     members: watch::Receiver<Arc<Members>>,
     connections: watch::Receiver<Arc<Connections>>,
@@ -75,7 +75,7 @@ pub(crate) struct Lessor {
 }
 
 impl Lessor {
-    pub(crate) fn new(
+    pub fn new(
         raft: Raft,
         members: watch::Receiver<Arc<Members>>,
         connections: watch::Receiver<Arc<Connections>>,
@@ -85,7 +85,7 @@ impl Lessor {
     }
 
     /// Applies lease table changes to the timers. Called by the applier in log order.
-    pub(crate) fn on_apply(&self, changes: &[lease::Change], now: Instant) {
+    pub fn on_apply(&self, changes: &[lease::Change], now: Instant) {
         changes.iter().for_each(record_metrics);
         let mut timers = self.lock();
         let Some(timers) = timers.as_mut() else { return };
@@ -100,7 +100,7 @@ impl Lessor {
 
     /// Starts timers for all leases from their stored remaining TTL, on becoming leader. The caller
     /// must pause applying, or a concurrent change to the table would be lost.
-    pub(crate) fn promote(&self, term: u64, leases: Vec<Lease>, now: Instant) {
+    pub fn promote(&self, term: u64, leases: Vec<Lease>, now: Instant) {
         let now = now.into_std();
         let mut timers = Timers::new(term, self.raft.timing().election, now);
         timers.queue.promote(&leases, now, timers.extension);
@@ -108,7 +108,7 @@ impl Lessor {
     }
 
     /// Returns the term of the timers, if any.
-    pub(crate) fn term(&self) -> Option<u64> {
+    pub fn term(&self) -> Option<u64> {
         self.lock().as_ref().map(|timers| timers.term)
     }
 
@@ -154,7 +154,7 @@ impl Lessor {
 
     /// Renews a lease and returns its TTL, or 0 if it is unknown or expired. Returns `None` if
     /// leadership cannot be confirmed.
-    pub(crate) async fn renew(&self, id: i64) -> Option<i64> {
+    pub async fn renew(&self, id: i64) -> Option<i64> {
         loop {
             let mut done = self.done.subscribe();
             match self.renew_all(&[id]).await?[..] {
@@ -165,7 +165,7 @@ impl Lessor {
     }
 
     /// Like `renew` for several leases, but returns [`TTL_DEFERRED`] instead of waiting.
-    pub(crate) async fn renew_all(&self, ids: &[i64]) -> Option<Vec<i64>> {
+    pub async fn renew_all(&self, ids: &[i64]) -> Option<Vec<i64>> {
         // A deposed leader must not give a lease more time than the new one does.
         let start = Instant::now().into_std();
         let index = self.raft.read_index(None).await.ok()?;
@@ -215,13 +215,13 @@ impl Lessor {
 
     /// Returns the remaining and granted TTL. The outer `None` means that this member is not the
     /// leader.
-    pub(crate) async fn time_to_live(&self, id: LeaseId) -> Option<Option<(i64, i64)>> {
+    pub async fn time_to_live(&self, id: LeaseId) -> Option<Option<(i64, i64)>> {
         self.catch_up().await?;
         self.with_timers(|timers, now| timers.queue.time_to_live(id, now))
     }
 
     /// Returns all leases in order of expiry, or `None` if this member is not the leader.
-    pub(crate) async fn by_deadline(&self) -> Option<Vec<LeaseId>> {
+    pub async fn by_deadline(&self) -> Option<Vec<LeaseId>> {
         self.catch_up().await?;
         self.with_timers(|timers, _| timers.queue.by_deadline().collect())
     }
@@ -302,7 +302,7 @@ impl Lessor {
 
     /// Checkpoints all leases that are not being renewed, before this member gives up leadership.
     /// Returns when done or no longer possible.
-    pub(crate) async fn final_checkpoint(&self) {
+    pub async fn final_checkpoint(&self) {
         let mut done = self.done.subscribe();
         loop {
             let has_more = self.with_timers(|timers, now| {
@@ -349,7 +349,7 @@ fn encode(operation: Operation) -> Bytes {
 }
 
 /// Revokes expired leases and checkpoints the rest while this member is the leader.
-pub(crate) async fn run(lessor: Lessor, raft: Raft) {
+pub async fn run(lessor: Lessor, raft: Raft) {
     let revoke_loop = async {
         while !raft.is_stopped() {
             let next = lessor.revoke_expired().await.unwrap_or(IDLE_TICK);

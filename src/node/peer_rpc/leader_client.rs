@@ -6,24 +6,22 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    node::{
-        Error,
-        peer_rpc::request::{self, PeerRequest},
-    },
-    raft::{Leadership, PeerError, Raft},
+    Error,
+    peer_rpc::request::{self, PeerRequest},
 };
 use base::{
     proto::peer::{reply, request::Request},
     sync::watch,
     types::MemberId,
 };
+use raft::{Leadership, PeerError, Raft};
 
 /// Retry delay if no leader change is signalled.
 const LEADER_RETRY: Duration = Duration::from_millis(20);
 
 /// The reason a request to the leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum LeaderError {
+pub enum LeaderError {
     /// There is no leader, or the target is no longer the leader. The request had no effect.
     #[error("no leader")]
     NoLeader,
@@ -37,47 +35,47 @@ pub(crate) enum LeaderError {
 
 /// Sends requests to the current leader. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LeaderClient {
+pub struct LeaderClient {
     raft: Raft,
     local: LocalHandler,
 }
 
 /// Handles this member's own requests while it is the leader.
-pub(crate) type LocalHandler =
+pub type LocalHandler =
     Arc<dyn Fn(MemberId, Request) -> BoxFuture<'static, reply::Reply> + Send + Sync>;
 
 impl LeaderClient {
-    pub(crate) fn new(raft: Raft, local: LocalHandler) -> LeaderClient {
+    pub fn new(raft: Raft, local: LocalHandler) -> LeaderClient {
         LeaderClient { raft, local }
     }
 
-    pub(crate) fn current(&self) -> Option<MemberId> {
+    pub fn current(&self) -> Option<MemberId> {
         self.raft.leadership().borrow().leader
     }
 
     /// Returns the current leader and term.
-    pub(crate) fn leadership(&self) -> Leadership {
+    pub fn leadership(&self) -> Leadership {
         *self.raft.leadership().borrow()
     }
 
     /// Returns whether this member is the leader.
-    pub(crate) fn is_local(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         self.current() == Some(self.raft.id())
     }
 
     /// Returns the local applied index.
-    pub(crate) fn applied_index(&self) -> u64 {
+    pub fn applied_index(&self) -> u64 {
         self.raft.applied().index()
     }
 
     /// See [`Raft::plus_failover`].
-    pub(crate) fn plus_failover(&self, time: Duration) -> Duration {
+    pub fn plus_failover(&self, time: Duration) -> Duration {
         self.raft.plus_failover(time)
     }
 
     /// Like [`LeaderClient::call`], but fails as soon as the leader changes or is lost. Only for
     /// idempotent requests.
-    pub(crate) async fn call_idempotent<Q: PeerRequest>(
+    pub async fn call_idempotent<Q: PeerRequest>(
         &self,
         req: Q,
         timeout: Duration,
@@ -91,7 +89,7 @@ impl LeaderClient {
     }
 
     /// Sends a request to the current leader. The caller handles leader changes.
-    pub(crate) async fn call<Q: PeerRequest>(
+    pub async fn call<Q: PeerRequest>(
         &self,
         req: Q,
         timeout: Duration,
@@ -127,14 +125,14 @@ impl LeaderClient {
 }
 
 /// Paces retries to the leader: after a leader change, or after a short delay at the latest.
-pub(crate) struct LeaderRetry<'a> {
+pub struct LeaderRetry<'a> {
     raft: &'a Raft,
     leadership: watch::Receiver<Leadership>,
     deadline: Instant,
 }
 
 impl LeaderRetry<'_> {
-    pub(crate) fn until(deadline: Instant, raft: &Raft) -> LeaderRetry<'_> {
+    pub fn until(deadline: Instant, raft: &Raft) -> LeaderRetry<'_> {
         LeaderRetry { raft, leadership: raft.leadership(), deadline }
     }
 
@@ -142,7 +140,7 @@ impl LeaderRetry<'_> {
     ///
     /// # Errors
     /// Fails if the deadline has passed or Raft has stopped.
-    pub(crate) async fn wait(&mut self) -> Result<(), Error> {
+    pub async fn wait(&mut self) -> Result<(), Error> {
         if self.raft.is_stopped() {
             return Err(Error::Stopped);
         }

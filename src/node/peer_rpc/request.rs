@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::raft::{PeerError, Peers};
 use base::{
     proto::{
         care::{AdminPeerReply, AdminPeerRequest},
@@ -24,12 +23,13 @@ use base::{
     },
     types::MemberId,
 };
+use raft::{PeerError, Peers};
 
 /// The error for an unsupported request. Every release sends and matches this exact text.
-pub(crate) const UNKNOWN: &str = "an unknown kind of request";
+pub const UNKNOWN: &str = "an unknown kind of request";
 
 /// A request to another member, handled in `bootstrap/peer_requests.rs`.
-pub(crate) trait PeerRequest: Send {
+pub trait PeerRequest: Send {
     type Response;
 
     fn into_request(self) -> request::Request;
@@ -118,7 +118,7 @@ optional_peer_requests!(
 );
 
 /// Returns whether `error` means that the peer does not support the request.
-pub(crate) fn is_unsupported(error: &PeerError) -> bool {
+pub fn is_unsupported(error: &PeerError) -> bool {
     matches!(error, PeerError::Failed(failed) if failed.0 == UNKNOWN)
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn is_unsupported(error: &PeerError) -> bool {
 ///
 /// # Errors
 /// Fails if no response arrives or the peer does not support the request.
-pub(crate) async fn call<Q: PeerRequest>(
+pub async fn call<Q: PeerRequest>(
     peers: &Peers,
     member: MemberId,
     req: Q,

@@ -4,22 +4,20 @@ use std::{sync::Arc, time::Duration};
 
 use tracing::warn;
 
-use crate::{
-    membership::Members,
-    node::peer_rpc::request,
-    raft::{Formats, Raft},
-};
+use crate::peer_rpc::request;
 use base::{
     proto::peer::{Versions, VersionsRequest},
     types::{Format, MemberId},
 };
+use raft::{Formats, Raft};
+use store::membership::Members;
 
 /// Timeout for a response, which may involve a disk write.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Queries the members' versions and reports the local ones. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct PeerVersions {
+pub struct PeerVersions {
     raft: Raft,
     server: Arc<str>,
     formats: Formats,
@@ -29,12 +27,12 @@ pub(crate) struct PeerVersions {
 impl PeerVersions {
     /// `server` is the etcd version that this binary is compatible with, including the patch
     /// number. `run_id` distinguishes this process from any other that has run as this member.
-    pub(crate) fn new(raft: &Raft, server: &str, formats: &Formats, run_id: u64) -> PeerVersions {
+    pub fn new(raft: &Raft, server: &str, formats: &Formats, run_id: u64) -> PeerVersions {
         PeerVersions { raft: raft.clone(), server: server.into(), formats: formats.clone(), run_id }
     }
 
     /// Persists the expected format in `req`, if any, and returns the local versions.
-    pub(crate) async fn handle(&self, req: VersionsRequest) -> Versions {
+    pub async fn handle(&self, req: VersionsRequest) -> Versions {
         let result = self.formats.prepare(Format::from_wire(req.expect_format)).await;
         if let Err(error) = result {
             let format = req.expect_format;
@@ -60,7 +58,7 @@ impl PeerVersions {
 
     /// Returns the run ID of the process at `member`'s address, or `None` if it is unreachable or
     /// runs an older release.
-    pub(crate) async fn run_id_of(&self, member: MemberId) -> Option<u64> {
+    pub async fn run_id_of(&self, member: MemberId) -> Option<u64> {
         let resp = self.query(member, VersionsRequest::default()).await?;
         Some(resp.run).filter(|run_id| *run_id != 0)
     }

@@ -18,13 +18,9 @@ use tokio::{
 };
 
 use crate::{
-    node::{
-        peer_rpc::leader_client::{LeaderClient, LeaderError},
-        proposal::pending::{PendingProposals, ProposalOutcome, SendEpoch, UncertainReason},
-        spans::BatchTraces,
-    },
-    raft::Leadership,
-    state_machine::baseline_command,
+    peer_rpc::leader_client::{LeaderClient, LeaderError},
+    proposal::pending::{PendingProposals, ProposalOutcome, SendEpoch, UncertainReason},
+    spans::BatchTraces,
 };
 use base::{
     proto::{
@@ -35,6 +31,8 @@ use base::{
     telemetry::traces,
     types::TraceContext,
 };
+use raft::Leadership;
+use state_machine::baseline_command;
 
 /// Maximum number of proposals in a batch.
 const BATCH_MAX: usize = 256;
@@ -47,8 +45,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const PROBE_RETRY: Duration = Duration::from_millis(20);
 
 pub(crate) struct Proposal {
-    pub(crate) id: u64,
-    pub(crate) command: Bytes,
+    pub id: u64,
+    pub command: Bytes,
     pub(crate) trace: Option<TraceContext>,
 }
 

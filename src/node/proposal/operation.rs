@@ -1,6 +1,5 @@
 //! Maps each write request to its command and response type.
 
-use crate::state_machine::Reply;
 use base::{
     proto::{
         command::command,
@@ -15,6 +14,7 @@ use base::{
     },
     types::Revision,
 };
+use state_machine::Reply;
 
 /// A write request that can be proposed.
 pub trait Operation {

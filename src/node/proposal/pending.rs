@@ -43,18 +43,16 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use crate::{
-    raft::{EntryType, Outcome},
-    state_machine::ApplyResult,
-};
 use base::{
     proto::command::Command,
     types::{LogId, MemberId},
 };
+use raft::{EntryType, Outcome};
+use state_machine::ApplyResult;
 
 /// The outcome of one attempt to propose a command.
 #[derive(Debug)]
-pub(crate) enum ProposalOutcome {
+pub enum ProposalOutcome {
     /// Applied locally. Boxed to keep the enum small and cheap to move.
     Applied(Box<ApplyResult>),
     /// Will never be applied, so a retry is safe.
@@ -76,7 +74,7 @@ pub(crate) enum UncertainReason {
 
 /// The leader and connection epoch that a proposal was sent with. Later epochs compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SendEpoch {
+pub struct SendEpoch {
     pub(crate) term: u64,
     pub(crate) leader: u64,
     pub(crate) conn_epoch: u64,
@@ -84,7 +82,7 @@ pub(crate) struct SendEpoch {
 
 /// The unresolved proposals of this process. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct PendingProposals(Arc<Inner>);
+pub struct PendingProposals(Arc<Inner>);
 
 struct Inner {
     member: MemberId,
@@ -115,11 +113,11 @@ struct Entry {
 
 impl PendingProposals {
     /// `epoch` is the process epoch, which must be unique to each start of this member.
-    pub(crate) fn new(member: MemberId, epoch: u64) -> Self {
+    pub fn new(member: MemberId, epoch: u64) -> Self {
         Self(Arc::new(Inner { member, epoch, state: Mutex::default() }))
     }
 
-    pub(crate) fn epoch(&self) -> u64 {
+    pub fn epoch(&self) -> u64 {
         self.0.epoch
     }
 
@@ -185,7 +183,7 @@ impl PendingProposals {
 
     /// Resolves a proposal that is still pending in send epoch `sent`. A late response from a
     /// former leader is ignored if the proposal has been resent since.
-    pub(crate) fn resolve(&self, proposal: u64, sent: Option<SendEpoch>, outcome: ProposalOutcome) {
+    pub fn resolve(&self, proposal: u64, sent: Option<SendEpoch>, outcome: ProposalOutcome) {
         let mut state = self.lock();
         if state.entries.get(&proposal).is_none_or(|entry| entry.sent != sent) {
             return;
@@ -200,7 +198,7 @@ impl PendingProposals {
 
     /// Delivers the replies of applied commands that this process proposed, then seals the send
     /// epochs that these entries supersede.
-    pub(crate) fn on_applied(&self, outcomes: Vec<Outcome>) {
+    pub fn on_applied(&self, outcomes: Vec<Outcome>) {
         let mut upto = SendEpoch::default();
         for outcome in outcomes {
             let LogId { term, node, .. } = outcome.id;
@@ -243,14 +241,14 @@ impl PendingProposals {
 
     /// Records that a snapshot was installed. Proposals stay pending, because they may still be
     /// rejected or be applied after the snapshot.
-    pub(crate) fn on_snapshot(&self) {
+    pub fn on_snapshot(&self) {
         for entry in self.lock().entries.values_mut() {
             entry.maybe_in_snapshot |= entry.sent.is_some();
         }
     }
 
     /// Resolves every pending proposal as [`ProposalOutcome::Unknown`].
-    pub(crate) fn abort_all(&self) {
+    pub fn abort_all(&self) {
         let entries = std::mem::take(&mut self.lock().entries);
         for entry in entries.into_values() {
             let _ = entry.tx.send(ProposalOutcome::Unknown);
@@ -258,7 +256,7 @@ impl PendingProposals {
     }
 
     /// Returns the id of the proposal that has waited longest.
-    pub(crate) fn oldest(&self) -> Option<u64> {
+    pub fn oldest(&self) -> Option<u64> {
         self.lock().entries.keys().next().copied()
     }
 

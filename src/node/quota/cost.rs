@@ -1,7 +1,7 @@
 //! The quota cost of a request in bytes, by etcd's formula.
 
-use crate::state_machine::txn_takes_space;
 use base::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
+use state_machine::txn_takes_space;
 
 /// Cost of a key in addition to its key and value bytes.
 const KV_OVERHEAD: u64 = 256;

@@ -6,12 +6,10 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{POISONED, Quota};
-use crate::{
-    mvcc::Head,
-    node::{Error, uncancelled},
-    storage::{self, SizeUnit, Storage, free_bytes, off_thread},
-};
+use crate::{Error, uncancelled};
 use base::types::Revision;
+use storage::{SizeUnit, Storage, free_bytes, off_thread};
+use store::mvcc::Head;
 
 /// The file size divided by this is the allowance for RocksDB tombstones that are rewritten.
 const TOMBSTONE_DIVISOR: u64 = 16;

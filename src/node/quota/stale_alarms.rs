@@ -3,8 +3,9 @@
 use tracing::{info, warn};
 
 use super::Quota;
-use crate::{membership::Members, raft::Raft};
 use base::proto::etcdserverpb::alarm_request::AlarmAction;
+use raft::Raft;
+use store::membership::Members;
 
 impl Quota {
     /// Deactivates the alarms of removed members, if this member is the leader. Uses the same

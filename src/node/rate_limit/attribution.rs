@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::tenants::Payers;
-use crate::storage::metering::Work;
 use base::rate_limit::cost::{self, OpCost, REPLACE, Units};
+use storage::metering::Work;
 
 /// Cost of each kind of [`Work`] in hundredths of an RU, from its CPU time relative to a get.
 const SCAN: u64 = 200;
@@ -74,7 +74,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::node::rate_limit::tenants::Tenants;
+    use crate::rate_limit::tenants::Tenants;
 
     /// Returns the costs for `a/`, `b/` and all other keys.
     fn costs(items: &[(&'static str, &'static str, u64)], rows: [u64; 2]) -> [u64; 3] {

@@ -21,8 +21,9 @@ use super::{
     tenant::Tenant,
     tenants::Payers,
 };
-use crate::{node::Error, storage::metering::Meter};
+use crate::Error;
 use base::rate_limit::cost::{ONE, OpCost, REPLACE, Units};
+use storage::metering::Meter;
 
 /// Maximum cost of a small request: 50 RU. A 4 KiB update costs 36 RU.
 const SMALL_COST: Units = Units(5000);

@@ -3,7 +3,6 @@
 use prost::Message;
 
 use super::priority::{self, Priority};
-use crate::{migration::KeyedRequest, mvcc::txn::is_read_only};
 use base::{
     proto::etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
@@ -12,6 +11,7 @@ use base::{
     },
     rate_limit::cost::{self, ONE, OpCost, Units},
 };
+use store::{migration::KeyedRequest, mvcc::txn::is_read_only};
 
 /// Cost of replicating a command, in hundredths of an RU: a fixed part and a part per KiB.
 const COMMAND: u64 = 290;

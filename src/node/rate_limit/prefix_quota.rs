@@ -6,27 +6,25 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 
 use super::RateLimiter;
-use crate::{
-    migration::KeyedRequest,
-    node::{Error, Freshness, leadership::leader_ticker},
-    state_machine::{
-        View,
-        prefix_quota::{self, Write},
-        rate_limit,
-    },
-    storage::{self, off_thread},
-};
+use crate::{Error, Freshness, leadership::leader_ticker};
 use base::{
     proto::throughput::{BudgetsSet, Limit, LimitUsage},
     types::Format,
 };
+use state_machine::{
+    View,
+    prefix_quota::{self, Write},
+    rate_limit,
+};
+use storage::off_thread;
+use store::migration::KeyedRequest;
 
 /// Interval between attempts to make quotas set by an earlier release exact.
 const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RateLimiter {
     /// Returns whether the state machine enforces every prefix quota.
-    pub(crate) fn are_quotas_exact(&self) -> bool {
+    pub fn are_quotas_exact(&self) -> bool {
         let budgets = self.budgets();
         budgets.limits().is_empty()
             || budgets.counted.is_some() && self.0.deps.members.borrow().format >= Format::QUOTAS
@@ -36,7 +34,7 @@ impl RateLimiter {
     ///
     /// # Errors
     /// Fails if the write would exceed a quota, or the state cannot be read.
-    pub(crate) async fn check_quotas(&self, write: Write<'_>) -> Result<(), Error> {
+    pub async fn check_quotas(&self, write: Write<'_>) -> Result<(), Error> {
         let budgets = self.budgets();
         let mut is_limited = false;
         let mut visit = |key: &bytes::Bytes, _: &bytes::Bytes| {

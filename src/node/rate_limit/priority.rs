@@ -4,13 +4,14 @@
 
 use prost::Message;
 
-use crate::{migration::KeyedRequest, state_machine::COMPACTION_KEY};
 use base::proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, TxnRequest,
     compare::{CompareResult, CompareTarget, TargetUnion},
     range_request::SortTarget,
     request_op::Request,
 };
+use state_machine::COMPACTION_KEY;
+use store::migration::KeyedRequest;
 
 /// Maximum size of a heartbeat or election request, or of the value that it reads. A Lease object
 /// is about 600 bytes, or 2,000 with KMS encryption.

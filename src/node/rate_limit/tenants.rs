@@ -6,12 +6,13 @@ use std::{
 };
 
 use super::tenant::Tenant;
-use crate::{state_machine::rate_limit::segments, storage::metering::Segments};
 use base::{
     proto::throughput::{Budgets, Container},
     rate_limit::{DEFAULT_CONTAINER, SYSTEM_DATABASE},
     types::KeyRange,
 };
+use state_machine::rate_limit::segments;
+use storage::metering::Segments;
 
 const ADMINS: &str = "admins";
 const HEARTBEATS: &str = "heartbeats";

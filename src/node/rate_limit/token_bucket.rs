@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::node::Error;
+use crate::Error;
 
 /// Default capacity, in seconds of the rate. More would let a client exceed its budget by rotating
 /// between members.

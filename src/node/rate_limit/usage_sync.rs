@@ -14,11 +14,12 @@ use super::{
     shares::{ContainerUsage, Credits, Usage},
     tenants::Tenants,
 };
-use crate::{membership::Role, node::peer_rpc::request};
+use crate::peer_rpc::request;
 use base::{
     proto::throughput::{TenantUsage, UsageRequest},
     types::MemberId,
 };
+use store::membership::Role;
 
 /// Interval between polls.
 const SYNC_INTERVAL: Duration = Duration::from_millis(250);

@@ -18,7 +18,7 @@ const IN_FLIGHT_MAX: usize = 125;
 
 /// Calls `round` with batches of requests from `rx` until the channel closes. A request never joins
 /// a round in flight, whose response may predate the request.
-pub(crate) async fn run<T, R: Future<Output = ()>>(
+pub async fn run<T, R: Future<Output = ()>>(
     mut rx: mpsc::Receiver<T>,
     batch_max: usize,
     round: impl Fn(Vec<T>) -> R,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::node::read::staleness::StalenessBound;
+use crate::read::staleness::StalenessBound;
 use base::types::Level;
 
 /// A consistency level, with its staleness bound if it has one.

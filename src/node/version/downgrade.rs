@@ -3,25 +3,23 @@
 use tracing::warn;
 
 use crate::{
-    membership::{self, Versions},
-    node::{
-        Error,
-        proposal::Proposer,
-        read::{Freshness, Reader},
-        version::cancel_downgrade,
-    },
-    state_machine::Rejection,
+    Error,
+    proposal::Proposer,
+    read::{Freshness, Reader},
+    version::cancel_downgrade,
 };
 use base::{
     proto::command::{DowngradeSet, command::Operation},
     types::Version,
 };
+use state_machine::Rejection;
+use store::membership::{self, Versions};
 
 /// Validates, enables and cancels downgrades. Cheap to clone.
 #[derive(Clone)]
 pub struct Downgrades {
-    pub(crate) proposer: Proposer,
-    pub(crate) reader: Reader,
+    pub proposer: Proposer,
+    pub reader: Reader,
 }
 
 impl Downgrades {

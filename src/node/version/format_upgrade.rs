@@ -13,10 +13,7 @@ use std::sync::Arc;
 
 use tracing::{info, warn};
 
-use crate::{
-    membership::Members,
-    node::{Error, peer_rpc::versions::PeerVersions, proposal::Proposer},
-};
+use crate::{Error, peer_rpc::versions::PeerVersions, proposal::Proposer};
 use base::{
     proto::{
         command::{FormatSet, command::Operation},
@@ -25,13 +22,14 @@ use base::{
     sync::watch,
     types::Format,
 };
+use store::membership::Members;
 
 /// Upgrades the cluster's command format on demand. Cheap to clone.
 #[derive(Clone)]
 pub struct FormatUpgrader {
-    pub(crate) proposer: Proposer,
-    pub(crate) members: watch::Receiver<Arc<Members>>,
-    pub(crate) versions: PeerVersions,
+    pub proposer: Proposer,
+    pub members: watch::Receiver<Arc<Members>>,
+    pub versions: PeerVersions,
 }
 
 impl FormatUpgrader {

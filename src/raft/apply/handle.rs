@@ -18,20 +18,18 @@ use tracing::info;
 
 use super::{Applier, BATCH_BYTES_MAX, Job, decode_command, inline::InlineApplier};
 use crate::{
-    raft::{
-        formats::Formats,
-        prefetch::Reloader,
-        snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
-        type_config::{
-            BadMembership, OpenEntry, OpenStoredMembership, TypeConfig, decode_membership,
-            decode_stored_membership, encode_membership, encode_stored_membership,
-            log_id_from_open, log_id_to_open,
-        },
+    formats::Formats,
+    prefetch::Reloader,
+    snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
+    type_config::{
+        BadMembership, OpenEntry, OpenStoredMembership, TypeConfig, decode_membership,
+        decode_stored_membership, encode_membership, encode_stored_membership, log_id_from_open,
+        log_id_to_open,
     },
-    state_machine::{self, Payload},
-    storage::{self, Position, Storage},
 };
-use base::log::Log;
+use raft_log::Log;
+use state_machine::Payload;
+use storage::{Position, Storage};
 
 /// Maximum entries per write.
 const BATCH_ENTRIES_MAX: usize = 4096;

@@ -1,7 +1,6 @@
 //! Tests of the apply pipeline's validation and notifications.
 
 use super::*;
-use crate::storage::Location;
 use base::proto::{
     command::{ForceNewCluster, command::Operation},
     etcdserverpb::{
@@ -10,6 +9,7 @@ use base::proto::{
     },
     region::Recovery,
 };
+use storage::Location;
 
 #[test]
 fn rejects_log_gap() {

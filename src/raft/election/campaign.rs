@@ -14,7 +14,7 @@ use std::{
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
-use crate::raft::{PROMOTE_LAG_MAX, Raft, matched, witness::Witnesses};
+use crate::{PROMOTE_LAG_MAX, Raft, matched, witness::Witnesses};
 use base::{
     sync::watch,
     types::{LogId, MemberId},
@@ -77,15 +77,15 @@ impl Candidacy {
 
 /// The leader's view of a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Follower {
-    pub(crate) connected: bool,
+pub struct Follower {
+    pub connected: bool,
     /// Number of entries by which its match index trails the leader's log.
-    pub(crate) lag: u64,
+    pub lag: u64,
 }
 
 impl Follower {
     /// Returns whether the follower could take over leadership now.
-    pub(crate) fn is_ready(self) -> bool {
+    pub fn is_ready(self) -> bool {
         self.connected && self.lag <= PROMOTE_LAG_MAX
     }
 }
@@ -93,17 +93,17 @@ impl Follower {
 impl Raft {
     /// Sets whether this member campaigns when there is no leader. It accepts a leadership transfer
     /// either way.
-    pub(crate) fn set_may_campaign(&self, enabled: bool) {
+    pub fn set_may_campaign(&self, enabled: bool) {
         self.0.candidacy.enabled.store(enabled, Ordering::Relaxed);
         self.0.supervisor.current().raft.runtime_config().elect(enabled);
     }
 
-    pub(crate) fn may_campaign(&self) -> bool {
+    pub fn may_campaign(&self) -> bool {
         self.0.candidacy.enabled.load(Ordering::Relaxed)
     }
 
     /// Sets whether the log is stalled. This member then leaves fast elections to the others.
-    pub(crate) fn set_log_stalled(&self, is_stalled: bool) {
+    pub fn set_log_stalled(&self, is_stalled: bool) {
         self.0.candidacy.is_log_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
@@ -117,7 +117,7 @@ impl Raft {
     }
 
     /// Returns the latest term whose leader announced a leadership transfer, or 0.
-    pub(crate) fn transferred_term(&self) -> u64 {
+    pub fn transferred_term(&self) -> u64 {
         self.0.candidacy.transferred_term.load(Ordering::Relaxed)
     }
 
@@ -155,7 +155,7 @@ impl Raft {
 
     /// Campaigns even if automatic campaigning is disabled, and returns whether this member became
     /// the leader. Pre-vote protects a healthy leader. A witness may have to lead briefly first.
-    pub(crate) async fn campaign(&self) -> bool {
+    pub async fn campaign(&self) -> bool {
         let deadline = Instant::now() + self.timing().election * CAMPAIGN_TIMEOUTS;
         let mut leadership = self.leadership();
         let can_lead = |leader: MemberId| !self.is_witness(leader);
@@ -176,7 +176,7 @@ impl Raft {
     }
 
     /// Returns the state of all other members, or `None` if this member is not the leader.
-    pub(crate) fn followers(&self) -> Option<BTreeMap<MemberId, Follower>> {
+    pub fn followers(&self) -> Option<BTreeMap<MemberId, Follower>> {
         let (last, matched) =
             self.with_metrics(|metrics| (metrics.last_log_index, matched(metrics)));
         let last = last.unwrap_or(0);
@@ -199,7 +199,7 @@ impl Raft {
     /// Redirects a leadership transfer whose target has timed out or disconnected. Until another
     /// member takes over, this member does not serve as leader, and all members may have
     /// campaigning disabled.
-    pub(crate) async fn retry_transfer(&self) {
+    pub async fn retry_transfer(&self) {
         let transfer = {
             let guard = self.0.candidacy.transfer.lock();
             *guard.expect(POISONED)
@@ -240,7 +240,7 @@ impl Raft {
     /// because of its region). If it has rejected a candidate with a stale log, there is no leader,
     /// and it can supply the missing entries, it campaigns; otherwise no member might ever win.
     /// Pre-vote protects a healthy leader, and leadership is transferred away afterwards.
-    pub(crate) async fn campaign_if_needed(&self) {
+    pub async fn campaign_if_needed(&self) {
         let rejected = {
             let delay = self.timing().heartbeat * ELECTION_HEARTBEATS;
             let mut rejected = self.0.candidacy.rejected.lock().expect(POISONED);

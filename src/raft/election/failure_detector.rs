@@ -12,7 +12,7 @@ use std::{
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::raft::Raft;
+use crate::Raft;
 use base::{sync::watch, types::Vote};
 
 /// Minimum timeout, in heartbeat intervals. A lost packet is retransmitted sooner than this.
@@ -116,7 +116,7 @@ impl Raft {
     }
 
     /// Runs the failure detector until Raft stops.
-    pub(crate) async fn run_failure_detector(self) {
+    pub async fn run_failure_detector(self) {
         let (detector, mut resumed) = (&self.0.detector, Instant::now());
         while !self.is_stopped() {
             let (timeout, expiry) = detector.check(self.timing().heartbeat, resumed);

@@ -17,7 +17,7 @@ use openraft::{async_runtime::watch::WatchReceiver, raft::TransferLeaderRequest}
 use tokio::time::timeout;
 use tracing::info;
 
-use crate::raft::{
+use crate::{
     OpenMetrics, PeerError, Raft,
     message::{LeaderLostReply, LeaderLostRequest, Reply, Request},
     transport::LinkState,
@@ -121,7 +121,7 @@ impl Raft {
     }
 
     /// Returns the ID of the last entry in the local log.
-    pub(crate) fn last_entry(&self) -> Option<LogId> {
+    pub fn last_entry(&self) -> Option<LogId> {
         let metrics = self.0.supervisor.current().raft.data_metrics();
         metrics.borrow_watched().last_log.as_ref().map(log_id_from_open)
     }

@@ -11,23 +11,19 @@ use openraft::{
 
 use super::LogStore;
 use crate::{
-    raft::{
-        applied::ApplyProgress,
-        apply::{Applier, ApplyHandle, GapPolicy},
-        prefetch::{Reloader, prefetch},
-        snapshot::outgoing::OutgoingSnapshots,
-        type_config::{
-            EncodedCommand, OpenEntry, OpenPayload, TypeConfig, entry_from_open, log_id_to_open,
-        },
+    applied::ApplyProgress,
+    apply::{Applier, ApplyHandle, GapPolicy},
+    prefetch::{Reloader, prefetch},
+    snapshot::outgoing::OutgoingSnapshots,
+    type_config::{
+        EncodedCommand, OpenEntry, OpenPayload, TypeConfig, entry_from_open, log_id_to_open,
     },
-    state_machine::{self, Payload, StateMachine},
-    storage::{Location, Storage},
-    watch::WatchHub,
 };
-use base::{
-    log::{FaultyFs, Log, Options},
-    types::{LogId, Revision},
-};
+use base::types::{LogId, Revision};
+use raft_log::{FaultyFs, Log, Options};
+use state_machine::{Payload, StateMachine};
+use storage::{Location, Storage};
+use watch_hub::WatchHub;
 
 struct Builder;
 
@@ -51,7 +47,7 @@ fn build(files: FaultyFs, storage: Storage) -> ((), LogStore, ApplyHandle) {
         hub: WatchHub::new(storage.clone(), Revision::EMPTY_STORE),
         applied: ApplyProgress::default(),
         listener: Box::new(drop),
-        settings: crate::settings::Settings::default(),
+        settings: settings::Settings::default(),
         gaps: GapPolicy::Allow,
         tracer: Default::default(),
         formats: Default::default(),

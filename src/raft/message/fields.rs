@@ -8,10 +8,8 @@ use super::{
     SnapshotProgress, SnapshotReply, SnapshotStart, TransferReply, TransferRequest, VoteReply,
     VoteRequest, kind,
 };
-use base::{
-    log::{Entry, EntryKind},
-    types::{LogId, MemberId, TraceContext, Vote},
-};
+use base::types::{LogId, MemberId, TraceContext, Vote};
+use raft_log::{Entry, EntryKind};
 
 /// A reader over the remaining bytes of a payload.
 pub(super) struct Reader(pub(super) Bytes);

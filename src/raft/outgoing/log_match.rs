@@ -13,7 +13,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use crate::raft::message::{VoteReply, VoteRequest};
+use crate::message::{VoteReply, VoteRequest};
 use base::types::{LogId, MemberId, Vote};
 
 /// The last log ids learned in this member's latest election. Cheap to clone.

@@ -15,19 +15,17 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{NetworkFactory, PeerClient, open_error, unreachable};
 use crate::{
-    raft::{
-        apply::SnapshotData,
-        message::{self, SnapshotProgress},
-        snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
-        transport::PeerError,
-        type_config::{
-            TypeConfig, encode_stored_membership, log_id_from_open, vote_from_open, vote_to_open,
-        },
-        witness::snapshot_for,
+    apply::SnapshotData,
+    message::{self, SnapshotProgress},
+    snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
+    transport::PeerError,
+    type_config::{
+        TypeConfig, encode_stored_membership, log_id_from_open, vote_from_open, vote_to_open,
     },
-    storage::{self, Scope},
+    witness::snapshot_for,
 };
 use base::{telemetry::METRICS, types::LogId};
+use storage::Scope;
 
 /// Number of chunks, about 1 MiB each, that are read ahead of sending.
 const CHUNKS_AHEAD: usize = 2;
@@ -120,7 +118,7 @@ fn read_chunks(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Location, Storage};
+    use storage::{Location, Storage};
 
     #[tokio::test(start_paused = true)]
     async fn discards_snapshot_rejected_by_receiver() {

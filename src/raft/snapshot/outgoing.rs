@@ -14,7 +14,6 @@ use std::{
 
 use tokio::time::sleep;
 
-use crate::storage;
 use base::types::LogId;
 
 /// Time for which both sides retain an interrupted snapshot, and the leader retains the log for a
@@ -117,7 +116,7 @@ impl OutgoingSnapshots {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Location, Storage};
+    use storage::{Location, Storage};
 
     fn log_id(index: u64) -> LogId {
         LogId { term: 1, node: 1, index }

@@ -9,14 +9,12 @@ use tracing::info;
 
 use super::outgoing::RESUME_WINDOW;
 use crate::{
-    raft::{
-        leadership::LeaderContact,
-        message::SnapshotProgress,
-        transport::{IncomingSnapshot, SnapshotChunks},
-    },
-    storage::{Import, Storage, off_thread},
+    leadership::LeaderContact,
+    message::SnapshotProgress,
+    transport::{IncomingSnapshot, SnapshotChunks},
 };
 use base::types::MemberId;
+use storage::{Import, Storage, off_thread};
 
 /// Receives one snapshot at a time. Cheap to clone.
 #[derive(Clone)]
@@ -122,14 +120,12 @@ mod tests {
 
     use super::*;
     use crate::{
-        raft::{
-            message::SnapshotStart,
-            snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
-            transport::SnapshotError,
-        },
-        storage::{Location, tables::Table},
+        message::SnapshotStart,
+        snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
+        transport::SnapshotError,
     };
     use base::types::Vote;
+    use storage::{Location, tables::Table};
 
     const FROM: MemberId = MemberId(2);
 

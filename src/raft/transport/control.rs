@@ -25,7 +25,7 @@ use super::{
     rtt::{IdleTimeout, RttWindow},
     wire::{self, Wire, Writer},
 };
-use crate::raft::message::{Message, Reply, Request};
+use crate::message::{Message, Reply, Request};
 use base::{sync::watch, telemetry::Histogram};
 
 /// Capacity of the request queue. When it is full, callers block until their own timeouts.

@@ -16,7 +16,7 @@ use super::{
     handshake::{self, FORMAT_OLDEST, Hello, Lane, Refusal},
     wire::{ConnectionConfig, Wire},
 };
-use crate::raft::Formats;
+use crate::Formats;
 use base::{
     network::{Network, PeerUrl, Stream, Tls, dial},
     telemetry::PeerMetrics,

@@ -3,7 +3,7 @@
 use std::io;
 
 use super::handshake::Refusal;
-use crate::raft::message::RemoteError;
+use crate::message::RemoteError;
 use base::{network::PeerUrl, types::MemberId};
 
 /// The reason a peer request failed.

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Refusal, SnapshotError};
-use crate::raft::message::{
+use crate::message::{
     AppendReply, AppendRequest, RemoteError, Reply, Request, SnapshotProgress, SnapshotReply,
     SnapshotStart,
 };

@@ -31,7 +31,7 @@ use base::{
 };
 
 /// No text protocol begins with a zero byte.
-pub(crate) const MAGIC: &[u8; 8] = b"\0orrery\n";
+pub const MAGIC: &[u8; 8] = b"\0orrery\n";
 /// The newest wire format (frames and messages) that this release supports.
 pub(super) const FORMAT: u16 = Format::NEWEST.0;
 /// The oldest format with this hello layout. Every release supports it.
@@ -60,7 +60,7 @@ pub enum Lane {
 
 /// The dialler's handshake message to `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Hello {
+pub struct Hello {
     /// The minimum format that the receiver must support.
     pub format: u16,
     pub cluster: ClusterId,
@@ -129,7 +129,7 @@ impl Refusal {
 
 /// The classification of a connection's first bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Preface {
+pub enum Preface {
     /// More bytes are needed.
     Incomplete,
     Hello(Hello),
@@ -141,7 +141,7 @@ pub(crate) enum Preface {
 }
 
 /// Classifies the bytes received so far. Consumes a complete hello from `received`.
-pub(crate) fn sniff(received: &mut BytesMut) -> Preface {
+pub fn sniff(received: &mut BytesMut) -> Preface {
     let len = received.len().min(MAGIC.len());
     if received[..len] != MAGIC[..len] {
         let is_text = received.first().is_some_and(u8::is_ascii_uppercase);
@@ -170,7 +170,7 @@ pub(crate) fn sniff(received: &mut BytesMut) -> Preface {
 }
 
 impl Hello {
-    pub(crate) fn encode(&self) -> BytesMut {
+    pub fn encode(&self) -> BytesMut {
         let mut out = BytesMut::with_capacity(PREFIX_BYTES + BODY_BYTES + CRC_BYTES);
         out.put_slice(MAGIC);
         out.put_u16_le(self.format);
@@ -209,14 +209,14 @@ impl Hello {
 /// The reply to a hello: the responder's newest format, its incarnation, and whether it accepts the
 /// connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct HelloReply {
-    pub(crate) format: u16,
-    pub(crate) incarnation: u64,
-    pub(crate) result: Result<(), Refusal>,
+pub struct HelloReply {
+    pub format: u16,
+    pub incarnation: u64,
+    pub result: Result<(), Refusal>,
 }
 
 impl HelloReply {
-    pub(crate) fn encode(&self) -> BytesMut {
+    pub fn encode(&self) -> BytesMut {
         let (code, mut reason) = match &self.result {
             Ok(()) => (0, String::new()),
             Err(refusal) => (refusal.code(), refusal.to_string()),
@@ -267,7 +267,7 @@ fn put_crc(out: &mut BytesMut) {
 
 /// Runs the client side of the handshake. The peer sends nothing after the reply until it gets a
 /// request, so no bytes are lost.
-pub(crate) async fn send_hello(stream: &mut Stream, hello: &Hello) -> io::Result<HelloReply> {
+pub async fn send_hello(stream: &mut Stream, hello: &Hello) -> io::Result<HelloReply> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await?;
     HelloReply::read(stream).await

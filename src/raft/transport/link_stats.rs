@@ -13,18 +13,18 @@ impl Peers {
     }
 
     /// Returns the round-trip time that all samples of the last seconds reach, if known.
-    pub(crate) fn sustained_round_trip(&self, member: MemberId) -> Option<Duration> {
+    pub fn sustained_round_trip(&self, member: MemberId) -> Option<Duration> {
         self.connected(member)?;
         self.inner.peers().get(&member)?.round_trips.sustained()
     }
 
     /// Returns the lowest recent round-trip time to the member, if known.
-    pub(crate) fn lowest_round_trip(&self, member: MemberId) -> Option<Duration> {
+    pub fn lowest_round_trip(&self, member: MemberId) -> Option<Duration> {
         self.inner.peers().get(&member).and_then(|peer| peer.round_trips.lowest())
     }
 
     /// Returns how many replies and pongs the member has sent.
-    pub(crate) fn replies(&self, member: MemberId) -> u64 {
+    pub fn replies(&self, member: MemberId) -> u64 {
         self.inner.peers().get(&member).map_or(0, |peer| peer.replies.load(Ordering::Relaxed))
     }
 }

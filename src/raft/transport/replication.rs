@@ -29,7 +29,7 @@ use super::{
     rtt::IdleTimeout,
     wire::{self, Wire, Writer},
 };
-use crate::raft::message::{AppendReply, AppendRequest, Message, Reply, Request};
+use crate::message::{AppendReply, AppendRequest, Message, Reply, Request};
 use base::sync::watch;
 
 /// Maximum requests per stream whose replies have not been consumed. The receiver buffers this many

@@ -12,7 +12,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::wire::quarter;
-use crate::raft::Ticks;
+use crate::Ticks;
 
 /// Number of samples kept: 15 s with etcd's defaults. Spikes, such as from a busy CPU or a large
 /// message, age out before they affect the median.

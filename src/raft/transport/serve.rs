@@ -25,7 +25,7 @@ use super::{
     snapshot::read_message,
     wire::{ConnectionConfig, Error, Reader, Wire, Writer, quarter_ticker},
 };
-use crate::raft::message::{
+use crate::message::{
     AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd, SnapshotPart,
     SnapshotStart,
 };
@@ -292,7 +292,7 @@ mod tests {
     use futures::{future::BoxFuture, stream::BoxStream};
 
     use super::*;
-    use crate::raft::{
+    use crate::{
         message::{SnapshotProgress, SnapshotReply},
         transport::{
             AppendRequests,

@@ -11,7 +11,7 @@ use super::{
     dial::{Dialer, io_timeout},
     wire::{self, ConnectionConfig, Reader, Wire, Writer, quarter_ticker},
 };
-use crate::raft::message::{
+use crate::message::{
     Message, Reply, SnapshotEnd, SnapshotPart, SnapshotProgress, SnapshotReply, SnapshotStart,
 };
 
@@ -169,7 +169,7 @@ mod tests {
     use futures::stream;
 
     use super::*;
-    use crate::raft::transport::tests::{CONFIG, VOTE, wire_pair};
+    use crate::transport::tests::{CONFIG, VOTE, wire_pair};
 
     const REPLY: SnapshotReply = SnapshotReply { vote: VOTE };
 

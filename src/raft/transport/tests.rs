@@ -17,7 +17,7 @@ use futures::{FutureExt, StreamExt, future::BoxFuture, stream::BoxStream};
 use tokio::sync::Semaphore;
 
 use super::{error::HandshakeError, wire::Wire, *};
-use crate::raft::{
+use crate::{
     frame::PAYLOAD_BYTES_MAX,
     message::{
         AppendReply, AppendRequest, ConfirmReply, ConfirmRequest, LeaderLostReply,
@@ -25,11 +25,11 @@ use crate::raft::{
     },
 };
 use base::{
-    log::{Entry, EntryKind},
     network::Sockets,
     proto::etcdserverpb::Member,
     types::{LogId, TraceContext, Vote},
 };
+use raft_log::{Entry, EntryKind};
 
 const CLUSTER: ClusterId = ClusterId(0xc);
 const DEAD_AFTER: Duration = Duration::from_millis(300);

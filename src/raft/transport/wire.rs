@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::handshake::{FORMAT_OLDEST, FORMAT_TRACED};
-use crate::raft::{
+use crate::{
     frame::{self, Decoder},
     message::{self, Message},
 };

@@ -73,7 +73,7 @@ impl File for NoSyncFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::FaultyFs;
+    use crate::FaultyFs;
 
     /// Writes and syncs a file, runs `crash`, and returns the file's contents.
     fn content_after(unsynced: bool, crash: impl Fn(&FaultyFs)) -> Option<Vec<u8>> {

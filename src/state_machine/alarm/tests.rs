@@ -1,7 +1,7 @@
 //! Tests of alarm enforcement for each command.
 
 use super::*;
-use crate::state_machine::{
+use crate::{
     StateMachine,
     tests::{Machine, operations},
 };

@@ -7,22 +7,22 @@
 use prost::Message;
 
 use super::{apply_users, check_alarms};
-use crate::{
-    lease,
-    migration::{self, Rejection as StandbyError},
-    mvcc::{
-        self, Head,
-        transfer::{self, RawVersion},
-    },
-    state_machine::{ApplyError, Rejection, Reply, apply::Effects, command::State},
-    storage::{Batch, Storage},
-};
+use crate::{ApplyError, Rejection, Reply, apply::Effects, command::State};
 use base::{
     proto::{
         connect::{CopiedRow, CopyEnd, CopyPart, Stage, Standby},
         mvccpb::KeyValue,
     },
     types::{LeaseId, Revision, SubRevision},
+};
+use storage::{Batch, Storage};
+use store::{
+    lease,
+    migration::{self, Rejection as StandbyError},
+    mvcc::{
+        self, Head,
+        transfer::{self, RawVersion},
+    },
 };
 
 pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, ApplyError> {

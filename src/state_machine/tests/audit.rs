@@ -6,15 +6,11 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 
 use super::*;
-use crate::{
-    audit::{
-        self, CHANGES, Records,
-        chain::{self, Destination},
-        export::Exporter,
-        verify::Verifier,
-    },
-    mvcc::compaction::{self, Compactor},
-    storage::{Rows, tables::Table},
+use ::audit::{
+    self, CHANGES, Records,
+    chain::{self, Destination},
+    export::Exporter,
+    verify::Verifier,
 };
 use base::{
     proto::{
@@ -24,6 +20,8 @@ use base::{
     },
     types::Format,
 };
+use storage::{Rows, tables::Table};
+use store::mvcc::compaction::{self, Compactor};
 
 fn from_client(operation: Operation) -> Command {
     let origin = Origin { certificate: "web".into(), member: 7, ..Origin::default() };

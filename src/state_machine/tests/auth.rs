@@ -6,11 +6,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use prost::Message;
 
 use super::{Machine, compact, operations, put, range, revoke};
-use crate::{
-    auth::{Change, Rejection, table},
-    state_machine::{self, ApplyResult, AuthCache, Entry, Payload, Reply, StateMachine, View},
-    storage::{Location, Storage},
-};
+use crate::{ApplyResult, AuthCache, Entry, Payload, Reply, StateMachine, View};
 use base::{
     proto::{
         authpb::{Permission, User, UserAddOptions, permission::Type},
@@ -25,6 +21,8 @@ use base::{
     },
     types::LogId,
 };
+use storage::{Location, Storage};
+use store::auth::{Change, Rejection, table};
 
 fn enable() -> Operation {
     Operation::AuthEnable(AuthEnableRequest {})
@@ -89,8 +87,8 @@ fn authenticate(name: &str, auth_revision: u64) -> Operation {
     Operation::Authenticate(Authenticate { name, secret_digest, auth_revision })
 }
 
-fn denied<T>(rejection: Rejection) -> Result<T, state_machine::Rejection> {
-    Err(state_machine::Rejection::Auth(rejection))
+fn denied<T>(rejection: Rejection) -> Result<T, crate::Rejection> {
+    Err(crate::Rejection::Auth(rejection))
 }
 
 impl Machine {
@@ -369,7 +367,7 @@ fn authenticate_requires_current_auth_revision() {
     let rejection = |machine: &mut Machine, name, revision| {
         machine.apply_at("", 0, authenticate(name, revision)).reply.unwrap_err()
     };
-    let auth = state_machine::Rejection::Auth;
+    let auth = crate::Rejection::Auth;
     assert_eq!(rejection(&mut machine, "u", now - 1), auth(Rejection::OldRevision));
     assert_eq!(rejection(&mut machine, "z", now), auth(Rejection::AuthenticationFailed));
 }
@@ -440,5 +438,5 @@ fn auth_cache_returns_rules_of_view() {
 
 #[test]
 fn user_without_options_has_password() {
-    assert!(!crate::auth::has_no_password(&User::default()));
+    assert!(!store::auth::has_no_password(&User::default()));
 }

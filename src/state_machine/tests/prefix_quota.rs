@@ -5,14 +5,12 @@ use std::collections::BTreeMap;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::{
-    state_machine::{prefix_quota, rate_limit},
-    storage::metering::{Meter, measure},
-};
+use crate::{prefix_quota, rate_limit};
 use base::{
     proto::throughput::{Budgets, BudgetsSet, Limit, LimitUsage, PrefixUsage},
     types::Format,
 };
+use storage::metering::{Meter, measure};
 
 const KEYS: [&str; 8] = ["a", "k/1", "k/2", "k/3", "k/n/1", "k/n/2", "k/n/3", "z"];
 

@@ -1,10 +1,7 @@
 //! Tests of member labels and the region policy.
 
 use super::Machine;
-use crate::{
-    membership::{Labels, Role},
-    state_machine::Rejection,
-};
+use crate::Rejection;
 use base::{
     proto::{
         command::{AccountSet, Bootstrap, MemberPublish, command::Operation},
@@ -13,6 +10,7 @@ use base::{
     region::{self, RegionPolicy},
     types::MemberId,
 };
+use store::membership::{Labels, Role};
 
 fn labels(region: &str, zone: &str) -> Labels {
     Labels { region: region.to_owned(), zone: zone.to_owned(), ..Labels::default() }

@@ -1,15 +1,12 @@
 //! Tests of migration stages, and of what a standby mirrors in each.
 
 use super::*;
-use crate::{
-    etcd_format::{self, SourceSnapshot},
-    migration::Rejection as StandbyError,
-    mvcc::compaction,
-};
 use base::proto::connect::{
     Connection, ConnectionRemove, ConnectionSet, CopyEnd, CopyPart, Mirror, MirroredLease,
     MirroredLeases, MirroredRevision, Stage, StageSet, mirror::Change as Mirrored,
 };
+use etcd_format::SourceSnapshot;
+use store::{migration::Rejection as StandbyError, mvcc::compaction};
 
 fn connect(name: &str) -> Operation {
     let connection = Some(Connection { name: name.to_owned(), ..Connection::default() });

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use tempfile::TempDir;
 
 use super::{crash_image, fill, open, position, rows};
-use crate::storage::{Error, Format, Location, Rows, Storage, tables::Table};
+use crate::{Error, Format, Location, Rows, Storage, tables::Table};
 
 fn open_as(path: &Path, format: Format) -> Storage {
     Storage::open_as(Location::Directory(path), format).unwrap()

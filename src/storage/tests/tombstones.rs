@@ -1,24 +1,17 @@
 //! Tests that seeks do not iterate over RocksDB tombstones outside their range.
 
-use rocksdb::{PerfMetric, WaitForCompactOptions};
+use rocksdb::WaitForCompactOptions;
 
+use crate::perf_counters::count_skipped;
 use crate::{
-    lease::table,
-    storage::{
-        Batch, Location, Rows, Storage, UpperBound,
-        tables::{self, Table},
-        tuning::TOMBSTONE_THRESHOLD,
-    },
+    Batch, Location, Rows, Storage, UpperBound,
+    tables::{self, Table},
+    tuning::TOMBSTONE_THRESHOLD,
 };
-use base::types::{LeaseId, Revision};
+use base::types::Revision;
 
 /// Far more tombstones than a bounded seek may skip.
 const TOMBSTONES: usize = 1000;
-
-/// Returns the number of tombstones that RocksDB skips during `work`.
-pub(crate) fn count_skipped(work: impl FnOnce()) -> u64 {
-    super::perf_count(PerfMetric::InternalDeleteSkippedCount, work)
-}
 
 fn version_key(number: usize) -> Vec<u8> {
     tables::version_key(&escaped(number), Revision::EMPTY_STORE)
@@ -91,18 +84,6 @@ fn seek_stops_skipping_tombstones_at_upper_bound() {
     batch.delete(Table::Versions, &version_key(2));
     batch.delete(Table::Versions, &version_key(1));
     check(&batch, 2);
-}
-
-#[test]
-fn lease_key_scan_is_bounded_to_its_lease() {
-    let storage = Storage::open(Location::Memory).unwrap();
-    let leases = || (1..=TOMBSTONES as i64).filter_map(LeaseId::from_wire);
-    write_batch(&storage, |batch| leases().for_each(|id| table::attach(batch, id, b"key")));
-    storage.flush().unwrap();
-    write_batch(&storage, |batch| leases().for_each(|id| table::detach(batch, id, b"key")));
-    let (snapshot, first) = (storage.snapshot(), leases().next().unwrap());
-    let skipped = count_skipped(|| assert_eq!(table::keys(&snapshot, first).unwrap(), [""; 0]));
-    assert!(skipped <= 1, "{skipped}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::open;
-use crate::storage::{
+use crate::{
     Caching, Format, Locality, Location, Rows, Storage,
     tables::{self, Table},
 };

@@ -9,11 +9,11 @@ use super::{
     key_set::{Gap, KeySet},
     table::{self, State},
 };
-use crate::storage::{Error, Rows};
 use base::{
     proto::authpb::{Permission, Role, User, permission::Type},
     types::KeyRange,
 };
+use storage::{Error, Rows};
 
 /// The identity attached to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

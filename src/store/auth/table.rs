@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::storage::{
+use base::proto::authpb::{Role, User};
+use storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };
-use base::proto::authpb::{Role, User};
 
 /// The auth enabled flag and the auth revision, which counts user, role and permission changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use super::Lease;
-use crate::storage::{
+use base::types::LeaseId;
+use storage::{
     Batch, Error, KeyList, Rows, UpperBound,
     tables::{LeaseRow, Table, attachment_key, lease_key, parse_lease_key},
 };
-use base::types::LeaseId;
 
 pub fn get(rows: &dyn Rows, id: LeaseId) -> Result<Option<Lease>, Error> {
     rows.get(Table::Leases, &lease_key(id))?.map(|row| decode(id, &row)).transpose()
@@ -104,4 +104,29 @@ pub fn detach(batch: &mut Batch<'_>, id: LeaseId, key: &[u8]) {
 fn decode(id: LeaseId, row: &[u8]) -> Result<Lease, Error> {
     let row = LeaseRow::decode(row).ok_or_else(|| Table::Leases.corrupt("lease"))?;
     Ok(Lease { id, ttl_secs: row.ttl_secs, remaining_secs: row.remaining_secs })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use storage::{Location, Storage, perf_counters::count_skipped};
+
+    #[test]
+    fn key_scan_skips_no_tombstones_of_other_leases() {
+        let storage = Storage::open(Location::Memory).unwrap();
+        let leases = || (1..=1000).filter_map(LeaseId::from_wire);
+        let change_all = |change: fn(&mut Batch<'_>, LeaseId, &[u8])| {
+            let snapshot = storage.snapshot();
+            let mut batch = snapshot.batch();
+            leases().for_each(|id| change(&mut batch, id, b"key"));
+            batch.write().unwrap();
+        };
+        change_all(attach);
+        storage.flush().unwrap();
+        change_all(detach);
+        let snapshot = storage.snapshot();
+        let first = leases().next().unwrap();
+        let skipped = count_skipped(|| assert_eq!(keys(&snapshot, first).unwrap(), [""; 0]));
+        assert!(skipped <= 1, "{skipped}");
+    }
 }

@@ -4,11 +4,11 @@
 use prost::Message;
 
 use super::Members;
-use crate::storage::{
+use base::proto::care::{BackupOwner, HistoryIdentity, history_identity::Origin};
+use storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };
-use base::proto::care::{BackupOwner, HistoryIdentity, history_identity::Origin};
 
 /// Reads the history identity. All fields are 0 if none is recorded.
 pub fn read(rows: &dyn Rows) -> Result<HistoryIdentity, Error> {

@@ -3,10 +3,6 @@
 use prost::Message;
 
 use super::{ClusterTiming, Labels, MemberRow, Members, Versions};
-use crate::storage::{
-    Batch, Error, Rows,
-    tables::{MetaKey, Table, member_key, parse_member_key},
-};
 use base::{
     proto::{
         audit::AuditSet,
@@ -15,6 +11,10 @@ use base::{
         etcdserverpb::Member,
     },
     types::{ClusterId, Format, MemberId, Version},
+};
+use storage::{
+    Batch, Error, Rows,
+    tables::{MetaKey, Table, member_key, parse_member_key},
 };
 
 /// Returns the audit settings; the default if auditing was never enabled.

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::{Error, Version, View, history, index};
-use crate::storage::{
-    self, Cursor, Rows, UpperBound,
-    tables::{self, Table},
-};
 use base::{
     proto::mvccpb::KeyValue,
     types::{KeyRange, Revision, SubRevision},
+};
+use storage::{
+    Cursor, Rows, UpperBound,
+    tables::{self, Table},
 };
 
 /// A key that a revision has put or deleted.

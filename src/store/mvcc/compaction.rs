@@ -25,11 +25,11 @@
 mod sweep;
 
 use super::{Head, history};
-use crate::storage::{
+use base::types::{Revision, SubRevision};
+use storage::{
     Batch, Error, Rows, Snapshot, Storage, UpperBound,
     tables::{self, CompactionRow, MetaKey, Table},
 };
-use base::types::{Revision, SubRevision};
 use sweep::Sweep;
 
 /// Rows deleted per write batch. Each write blocks the applier until it completes.

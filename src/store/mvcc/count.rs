@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::index::LiveKeys;
-use crate::storage::{CountGap, Error, KeyCountCache, RangeBoundaries, Rows};
 use base::types::{KeyRange, Revision};
+use storage::{CountGap, Error, KeyCountCache, RangeBoundaries, Rows};
 
 /// Returns the number of keys in `range` at `rev`. `head` is the current revision of `rows`.
 pub(super) fn count(

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Error, LiveKeys, View, history, index};
-use crate::storage::tables::{self, Table};
 use base::{
     proto::care::KindDigest,
     types::{KINDS_MAX, Revision, SubRevision, kind_of},
 };
+use storage::tables::{self, Table};
 
 /// Number of keys whose values are read together in storage order; their revisions take 8 MiB.
 /// Reading in key order would cost one block read per value.

@@ -5,8 +5,8 @@ use std::{borrow::Cow, sync::Arc};
 use bytes::Bytes;
 
 use super::history::delete_event;
-use crate::storage::BulkDeletion;
 use base::proto::mvccpb::Event;
+use storage::BulkDeletion;
 
 /// A sequence of events in sub-revision order.
 #[derive(Clone, Debug, Default)]

@@ -3,11 +3,11 @@
 //! The result never depends on the progress of this member's physical compaction.
 
 use super::{Error, HashKv, Head, history, index::LiveKeys, transfer::etcd_key};
-use crate::storage::{
-    self, Rows, Snapshot, UpperBound,
+use base::types::{Revision, SubRevision};
+use storage::{
+    Rows, Snapshot, UpperBound,
     tables::{self, Table},
 };
-use base::types::{Revision, SubRevision};
 
 /// etcd hashes the bucket name first.
 const BUCKET: &[u8] = b"key";

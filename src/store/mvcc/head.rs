@@ -1,11 +1,11 @@
 //! The range of readable revisions.
 
 use super::Error;
-use crate::storage::{
-    self, Batch, Rows,
+use base::types::Revision;
+use storage::{
+    Batch, Rows,
     tables::{HeadRow, MetaKey, Table},
 };
-use base::types::Revision;
 
 /// The current revision and the compact revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Change, Error, Head, Version, index};
-use crate::storage::{
-    self, Rows,
-    metering::{self, Work},
-    tables::{self, Table},
-};
 use base::{
     proto::mvccpb::{Event, KeyValue, event::EventType},
     types::{KeyRange, Revision, SubRevision},
+};
+use storage::{
+    Rows,
+    metering::{self, Work},
+    tables::{self, Table},
 };
 
 const PUT: u8 = b'p';

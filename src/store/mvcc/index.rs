@@ -9,14 +9,14 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::history;
-use crate::storage::{
-    Caching, Cursor, Error, Locality, Rows, Snapshot, UpperBound,
-    metering::{self, Work},
-    tables::{self, Table, VersionRow},
-};
 use base::{
     proto::mvccpb::KeyValue,
     types::{KeyRange, LeaseId, Revision, SubRevision},
+};
+use storage::{
+    Caching, Cursor, Error, Locality, Rows, Snapshot, UpperBound,
+    metering::{self, Work},
+    tables::{self, Table, VersionRow},
 };
 
 /// Iterator steps to try before falling back to a seek, which costs about this many steps.

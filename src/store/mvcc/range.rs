@@ -10,7 +10,6 @@ use super::{
     index::{self, LiveKeys, Version},
     value_sort,
 };
-use crate::storage::{self, Caching, Rows};
 use base::{
     proto::{
         etcdserverpb::{
@@ -21,6 +20,7 @@ use base::{
     },
     types::{KeyRange, Revision, SubRevision},
 };
+use storage::{Caching, Rows};
 
 /// Target in-memory size of a page: large enough to amortize the per-page setup, small enough for
 /// hundreds of concurrent lists. A page may exceed it by one batched read.

@@ -4,13 +4,13 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Head, compaction, history, index};
-use crate::storage::{
-    Batch, Cursor, Error, Rows, Snapshot,
-    tables::{self, Table, VersionRow},
-};
 use base::{
     proto::mvccpb::KeyValue,
     types::{LeaseId, Revision, SubRevision},
+};
+use storage::{
+    Batch, Cursor, Error, Rows, Snapshot,
+    tables::{self, Table, VersionRow},
 };
 
 /// One version of a key, in the encoding shared with etcd.

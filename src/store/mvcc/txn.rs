@@ -6,7 +6,6 @@ use super::{
     Error, Head,
     index::{LiveKeys, Version},
 };
-use crate::storage::{self, Rows};
 use base::{
     proto::etcdserverpb::{
         Compare, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
@@ -17,6 +16,7 @@ use base::{
     },
     types::{KeyRange, LeaseId, Revision},
 };
+use storage::Rows;
 
 /// The branch taken by a transaction and by each transaction nested in that branch. All compares
 /// see the state before the outermost transaction.

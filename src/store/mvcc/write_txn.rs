@@ -8,14 +8,14 @@ use super::{
     Events, Head, history,
     index::{self, Version},
 };
-use crate::storage::{
-    Batch, BulkDeletion, Error, KeyChange, KeyList, Rows,
-    metering::{self, Work},
-    tables::{self, Table, VersionRow},
-};
 use base::{
     proto::mvccpb::KeyValue,
     types::{LeaseId, Revision, SubRevision},
+};
+use storage::{
+    Batch, BulkDeletion, Error, KeyChange, KeyList, Rows,
+    metering::{self, Work},
+    tables::{self, Table, VersionRow},
 };
 
 /// Stages the changes of one revision in a write batch. The revision advances only if there is at

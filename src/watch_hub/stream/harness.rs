@@ -1,13 +1,13 @@
 //! Test harness that drives a stream manually and formats its responses as text.
 
 use super::*;
-use crate::watch::{Limits, WatchHub, feed::FeedLimits, memory::MemStore};
+use crate::{Limits, WatchHub, feed::FeedLimits, memory::MemStore};
 use base::proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
 
 pub(super) const LIMITS: Limits = Limits {
     feed: FeedLimits { batches: 2, bytes: 1 << 20 },
     read_bytes: 1 << 20,
-    responses: crate::watch::LIMITS.responses,
+    responses: crate::LIMITS.responses,
     reads: 1,
 };
 

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use proptest::prelude::*;
 
 use super::{harness::load_prev_kvs, *};
-use crate::watch::{Batch, Limits, WatchHub, feed::FeedLimits, history::History, memory::MemStore};
+use crate::{Batch, Limits, WatchHub, feed::FeedLimits, history::History, memory::MemStore};
 use base::proto::{SharedEvent, etcdserverpb::WatchProgressRequest, mvccpb::Event};
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
@@ -431,6 +431,6 @@ proptest! {
         let watchers: usize = server.streams.iter().map(|conn| conn.client.watchers.len()).sum();
         prop_assert_eq!((stats.watchers, stats.unsynced), (watchers, 0));
         drop(server);
-        prop_assert_eq!(hub.stats(), crate::watch::WatchStats::default());
+        prop_assert_eq!(hub.stats(), crate::WatchStats::default());
     }
 }

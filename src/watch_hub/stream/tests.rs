@@ -1,11 +1,11 @@
-//! Tests of individual watch protocol rules. `src/server/watch/stream/model_tests.rs` tests them in
+//! Tests of individual watch protocol rules. `src/watch_hub/stream/model_tests.rs` tests them in
 //! combination.
 
 use super::{
     harness::{Harness, LIMITS, render},
     *,
 };
-use crate::watch::{Limits, feed::FeedLimits};
+use crate::{Limits, feed::FeedLimits};
 use base::proto::etcdserverpb::watch_create_request::FilterType;
 
 fn filters(filters: &[FilterType]) -> Vec<i32> {

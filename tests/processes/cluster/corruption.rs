@@ -6,7 +6,7 @@ use std::{
 };
 
 use etcd_client::{AlarmAction, AlarmType, Client};
-use server::storage::{Location, Rows, Storage, tables::Table};
+use storage::{Location, Rows, Storage, tables::Table};
 use tokio::time::sleep;
 
 use super::members::{Cluster, Setup};

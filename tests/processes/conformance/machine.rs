@@ -11,12 +11,10 @@ use base::{
     },
     types::{LeaseId, LogId, Revision},
 };
-use server::{
-    mvcc::compaction,
-    node::Error,
-    state_machine::{ApplyResult, Entry, Payload, Reply, StateMachine, View},
-    storage::{Location, Storage},
-};
+use node::Error;
+use state_machine::{ApplyResult, Entry, Payload, Reply, StateMachine, View};
+use storage::{Location, Storage};
+use store::mvcc::compaction;
 use tonic::Status;
 
 use super::{

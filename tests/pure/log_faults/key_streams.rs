@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use base::log::{
+use raft_log::{
     FaultyFs, File, FileSystem,
     record::ALIGNMENT,
     segment::{HEADER_BYTES, Header},

@@ -6,25 +6,24 @@ use std::{
 };
 
 use base::{
-    log::FaultyFs,
     network::{Network, PeerUrl},
     proto::etcdserverpb::Member,
     types::{Format, Identity, Timing},
 };
 use futures::future::BoxFuture;
-use rand::{Rng, SeedableRng, rngs::StdRng};
-use server::{
-    membership::ids,
-    node::{
-        CorruptionConfig, Labels, Options, RunningNode, TimingPolicy,
-        admin::{
-            self, JoinPolicy,
-            auto_bootstrap::{DataSource, Host, MemberList, NewCluster, Outcome, WaitingMember},
-        },
+use member::{
+    CorruptionConfig, Options, RunningNode, TimingPolicy,
+    admin::{
+        self, JoinPolicy,
+        auto_bootstrap::{DataSource, Host, MemberList, NewCluster, Outcome, WaitingMember},
     },
-    raft::{Formats, Workers},
-    settings::Settings,
 };
+use node::Labels;
+use raft::{Formats, Workers};
+use raft_log::FaultyFs;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use settings::Settings;
+use store::membership::ids;
 
 use crate::{
     machine::{host, log_options},

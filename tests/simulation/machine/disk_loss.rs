@@ -5,12 +5,13 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use base::{log::FaultyFs, types::MemberId};
-use rand::Rng;
-use server::node::{
+use base::types::MemberId;
+use member::{
     Options, ServingMode,
     admin::{self, JoinPolicy},
 };
+use raft_log::FaultyFs;
+use rand::Rng;
 
 use super::{Crash, MEMBERS, Machine, host, id};
 

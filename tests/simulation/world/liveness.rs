@@ -11,8 +11,8 @@ use base::{
     },
     types::LeaseId,
 };
+use node::Freshness;
 use rand::Rng;
-use server::node::Freshness;
 use tokio::time::{sleep, timeout};
 
 use super::{Action, FAULTS_FROM_MS, FAULTS_UNTIL_MS, Failure, Report, World, run_with};

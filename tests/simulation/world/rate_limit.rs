@@ -9,7 +9,7 @@ use base::{
     },
     types::{Format, LeaseId},
 };
-use server::node::Freshness;
+use node::Freshness;
 use tokio::time::sleep;
 
 use super::{

@@ -3,14 +3,12 @@
 use tonic::{Request, Response, Status, async_trait};
 
 use super::{TXN_OPS_FACTOR, assert_round_trip, count_ops};
-use crate::{
-    grpc::{kv::RangeStream, validate},
-    settings::Settings,
-};
+use api::grpc::{kv::RangeStream, validate};
 use base::proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_server::Kv,
 };
+use settings::Settings;
 
 pub(super) struct ValidatingKv(pub(super) Settings);
 

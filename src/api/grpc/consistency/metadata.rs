@@ -5,8 +5,9 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 
 use super::{ConsistencyError, Token};
-use crate::{grpc::deadline, node::StalenessBound};
+use crate::grpc::deadline;
 use base::types::Level;
+use node::StalenessBound;
 
 const LEVEL: &str = "x-consistency";
 /// Cosmos DB's aliases of [`LEVEL`].

@@ -5,18 +5,16 @@ use std::collections::VecDeque;
 use futures::{Stream, stream};
 use tonic::Status;
 
-use crate::{
-    grpc::{
-        local_client::Client,
-        queue::{Queue, is_put},
-    },
-    node::{self, WatchSession},
+use crate::grpc::{
+    local_client::Client,
+    queue::{Queue, is_put},
 };
 use base::proto::{
     etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse},
     mvccpb::KeyValue,
     v3electionpb::LeaderResponse,
 };
+use node::WatchSession;
 
 /// The state of an observer.
 enum State {

@@ -17,8 +17,8 @@ use hyper::body::{Body as HttpBody, Bytes, Frame};
 use tonic::Status;
 
 use super::{RpcError, frames::PREFIX};
-use crate::grpc::http_header;
-use base::{compute, memory};
+use crate::{compute, grpc::http_header};
+use base::memory;
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");

@@ -42,7 +42,7 @@ pub struct FastPath {
 type Attempt<Fallback> = Result<BoxFuture<'static, Response>, Fallback>;
 
 impl FastPath {
-    pub(crate) fn new(interceptor: Arc<Interceptor>, kv: Service) -> FastPath {
+    pub fn new(interceptor: Arc<Interceptor>, kv: Service) -> FastPath {
         FastPath { interceptor, kv, default: None }
     }
 
@@ -53,7 +53,7 @@ impl FastPath {
 
     /// Starts the RPC, or returns the request intact without updating any metrics.
     #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
-    pub(crate) fn try_serve<B>(&self, request: http::Request<B>) -> Attempt<Request>
+    pub fn try_serve<B>(&self, request: http::Request<B>) -> Attempt<Request>
     where
         B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
     {

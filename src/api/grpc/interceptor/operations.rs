@@ -11,10 +11,8 @@ use hyper::body::Bytes;
 use tonic::Status;
 
 use super::frames::PREFIX;
-use crate::{
-    grpc::{status, validate::Invalid},
-    settings::Settings,
-};
+use crate::grpc::{status, validate::Invalid};
+use settings::Settings;
 
 /// The limit on comparisons and operations, including nested ones, as a multiple of `max-txn-ops`.
 /// It allows a full transaction of full transactions, far above real workloads.

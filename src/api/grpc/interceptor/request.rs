@@ -12,7 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 use tonic::Status;
 
 use super::{RpcError, frames::FrameScanner};
-use crate::{grpc::Metrics, node};
+use crate::grpc::Metrics;
 use base::memory::{self, Reservation};
 
 /// A larger message needs a reservation.

@@ -11,10 +11,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tower::ServiceExt;
 
 use super::*;
-use crate::{
-    grpc::{MetricsLevel, RpcResult, intercepted, require_leader::LeaderMonitor},
-    node::ServingMode,
-};
+use crate::grpc::{MetricsLevel, RpcResult, intercepted, require_leader::LeaderMonitor};
 use base::{
     proto::v3lockpb::{
         LockRequest, LockResponse, UnlockRequest, UnlockResponse,
@@ -23,6 +20,7 @@ use base::{
     sync::watch,
     types::MemberId,
 };
+use member::ServingMode;
 
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 const WATCH: &str = "/grpc.health.v1.Health/Watch";

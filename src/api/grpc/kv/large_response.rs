@@ -22,20 +22,19 @@ use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Response;
 
-use crate::{
-    grpc::{RpcResult, offload, status},
-    mvcc::{self, Pager},
-    node,
-    state_machine::View,
-};
-use base::memory::{self, Reservation};
-use base::proto::{
-    etcdserverpb::{
-        RangeRequest, RangeResponse, TxnRequest, TxnResponse, range_request::SortTarget,
-        response_op::Response as Operation,
+use crate::grpc::{RpcResult, offload, status};
+use base::{
+    memory::{self, Reservation},
+    proto::{
+        etcdserverpb::{
+            RangeRequest, RangeResponse, TxnRequest, TxnResponse, range_request::SortTarget,
+            response_op::Response as Operation,
+        },
+        mvccpb::KeyValue,
     },
-    mvccpb::KeyValue,
 };
+use state_machine::View;
+use store::mvcc::{self, Pager};
 
 /// Total bytes of first-pass pages that may be cached. Enough to read most lists only once, and
 /// small compared to a member's other memory use.

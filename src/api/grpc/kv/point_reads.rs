@@ -16,7 +16,9 @@ use nix::sys::resource::{UsageWho, getrusage};
 use tokio::{sync::Semaphore, time::Instant};
 use tonic::Status;
 
-use crate::{grpc::offload, mvcc, node::Error};
+use crate::grpc::offload;
+use node::Error;
+use store::mvcc;
 
 /// A faster read is not checked for disk I/O, which saves a system call.
 const SLOW: Duration = Duration::from_micros(100);

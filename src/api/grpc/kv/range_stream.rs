@@ -11,18 +11,18 @@ use prost::Message;
 use tonic::Status;
 
 use super::large_response::{OpenView, reserve};
-use crate::{
-    grpc::offload,
-    mvcc::{self, Pager},
-    state_machine::View,
+use crate::grpc::offload;
+use base::{
+    memory::Reservation,
+    proto::{
+        etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
+        mvccpb::KeyValue,
+    },
 };
-use base::memory::Reservation;
-use base::proto::{
-    etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
-    mvccpb::KeyValue,
-};
+use state_machine::View;
+use store::mvcc::{self, Pager};
 
-pub(crate) type RangeStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+pub type RangeStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
 /// A RangeStream in progress.
 pub(super) struct Chunks {

@@ -23,8 +23,8 @@ fn range(operation: &RequestOp) -> Option<&RangeRequest> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::txn::is_serializable;
     use base::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest};
+    use store::mvcc::txn::is_serializable;
 
     fn get(key: &'static str, serializable: bool) -> Request {
         Request::RequestRange(RangeRequest { key: key.into(), serializable, ..Default::default() })

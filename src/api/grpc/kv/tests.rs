@@ -10,11 +10,6 @@ use super::{
     large_response::{self, CACHE, CACHE_BYTES_MAX, OpenView},
     range_stream::Chunks,
 };
-use crate::{
-    mvcc::{self, Head, WriteTxn, compaction},
-    state_machine::View,
-    storage::{self, Location, Storage},
-};
 use base::{
     proto::etcdserverpb::{
         RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
@@ -22,6 +17,9 @@ use base::{
     },
     types::Revision,
 };
+use state_machine::View;
+use storage::{Location, Storage};
+use store::mvcc::{self, Head, WriteTxn, compaction};
 
 /// Creates a store with `keys` keys, whose values are large enough to fill several pages.
 fn storage(keys: usize) -> Storage {

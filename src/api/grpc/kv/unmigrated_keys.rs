@@ -4,15 +4,13 @@ use futures::{StreamExt, stream};
 use tonic::Response;
 
 use super::{Kv, RangeStream};
-use crate::{
-    grpc::{RpcResult, offload},
-    node::{Error, Freshness, PresentedCredentials},
-    source_client::ResponseStream,
-    state_machine::{Authorizer, AuthzError},
-};
+use crate::grpc::{RpcResult, offload};
 use base::proto::etcdserverpb::{
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
+use node::{Error, Freshness, PresentedCredentials};
+use source_client::ResponseStream;
+use state_machine::{Authorizer, AuthzError};
 
 impl Kv {
     pub(super) async fn source_range(

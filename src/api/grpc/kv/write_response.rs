@@ -4,12 +4,14 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::Kv;
-use crate::{grpc::offload::offload, mvcc, node::Freshness};
+use crate::grpc::offload::offload;
 use base::{
     memory::{self, Reservation},
     proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest, request_op::Request},
     types::KeyRange,
 };
+use node::Freshness;
+use store::mvcc;
 
 /// A response of at most this many keys, as for a compare-and-swap or a lock, needs no reservation.
 const SMALL_KEYS: usize = 3;

@@ -10,11 +10,9 @@ use std::{
 
 use tokio::time::timeout;
 
-use crate::{
-    node::{HealthState, Service, WatchHub},
-    watch::RetainedHistory,
-};
 use base::sync::watch;
+use node::{HealthState, Service, WatchHub};
+use watch_hub::RetainedHistory;
 
 /// Time after the member's recovery for a client to log in, reopen its stream and catch up.
 const RESUME_TIME: Duration = Duration::from_secs(10);

@@ -1,8 +1,12 @@
 //! Golden test of status codes and messages.
 
+use std::time::Duration;
+
 use super::*;
-use crate::node::Consistency;
 use base::types::{LeaseId, MemberId, Revision, Version};
+use node::Consistency;
+use state_machine::Rejection;
+use store::{membership, mvcc};
 
 /// The expected statuses, one `code: message` per line.
 const GOLDEN: &str = include_str!("../../../../tests/golden/errors.txt");
@@ -31,7 +35,7 @@ fn statuses_match_golden_file() {
 fn node_errors() -> Vec<Status> {
     use node::Error;
     let revision = Revision::EMPTY_STORE;
-    let storage = || crate::storage::Error::Engine("IO error: /secret/path".to_owned());
+    let storage = || storage::Error::Engine("IO error: /secret/path".to_owned());
     [
         Error::Mvcc(mvcc::Error::Compacted(revision)),
         Error::Mvcc(mvcc::Error::FutureRevision(revision)),
@@ -120,7 +124,7 @@ fn membership_errors() -> Vec<Status> {
 }
 
 fn auth_errors() -> Vec<Status> {
-    use crate::auth::Rejection as Reason;
+    use store::auth::Rejection as Reason;
     [
         Reason::RootUserNotFound,
         Reason::RootRoleNotGranted,
@@ -146,7 +150,7 @@ fn auth_errors() -> Vec<Status> {
 
 #[test]
 fn watch_cancel_reason_includes_code() {
-    let denied = crate::auth::Rejection::PermissionDenied;
+    let denied = store::auth::Rejection::PermissionDenied;
     let status = Status::from(node::Error::Rejected(Rejection::Auth(denied)));
     let expected = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
     assert_eq!(cancel_reason(&status), expected);

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::node::AuditedWatch;
 use base::proto::etcdserverpb::WatchResponse;
+use node::AuditedWatch;
 
 #[derive(Default)]
 pub(super) struct AuditedWatchers {

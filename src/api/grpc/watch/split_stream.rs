@@ -8,17 +8,16 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{
-    grpc::status,
-    migration::{Rejection as StandbyError, Side},
-    node::{Error, RequestRouter, WatchSession},
-    source_client::{self, ResponseStream},
-    state_machine::Rejection,
-    watch::{DUPLICATE_ID, INVALID_WATCH_ID},
-};
+use crate::grpc::status;
 use base::proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
+use migration::RequestRouter;
+use node::{Error, WatchSession};
+use source_client::ResponseStream;
+use state_machine::Rejection;
+use store::migration::{Rejection as StandbyError, Side};
+use watch_hub::{DUPLICATE_ID, INVALID_WATCH_ID};
 
 /// Maximum requests queued for the source. Exceeding it closes the client's stream.
 const REQUESTS_MAX: usize = 1024;

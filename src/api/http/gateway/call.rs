@@ -27,8 +27,7 @@ use super::{
     reply::{Reply, Sliced},
     transcoder::{Piece, Transcoder},
 };
-use crate::grpc::for_gateway;
-use base::compute;
+use crate::{compute, grpc::for_gateway};
 
 /// The default and maximum timeout.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24 * 365);
@@ -174,7 +173,7 @@ fn requests(
         loop {
             let (mut objects, desc) = (state.objects, state.method.request.clone());
             let parse = compute::run_sized(objects.buffered(), move || {
-                (objects.next().map(|object| json::read(&desc, &object)), objects)
+                (objects.next_object().map(|object| json::read(&desc, &object)), objects)
             });
             let parsed;
             (parsed, state.objects) = parse.await;

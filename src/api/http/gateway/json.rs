@@ -19,7 +19,7 @@ const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(f
 ///
 /// The error is a message for the client. Field errors share only their prefix with protojson's,
 /// whose wording deliberately varies between builds.
-pub(super) fn read(desc: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
+pub fn read(desc: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
     // Syntax errors anywhere in the value take precedence over field errors.
     let mut value = serde_json::Deserializer::from_slice(json);
     IgnoredAny::deserialize(&mut value).map_err(|error| syntax_error(&error, json))?;
@@ -73,11 +73,11 @@ fn character(error: &serde_json::Error, json: &[u8]) -> Option<char> {
 }
 
 /// A decoded message that serializes as JSON.
-pub(super) struct Json(DynamicMessage);
+pub struct Json(DynamicMessage);
 
 impl Json {
     /// Returns `None` if `message` does not match `desc`, which indicates a bug.
-    pub(super) fn decode(desc: &MessageDescriptor, message: bytes::Bytes) -> Option<Json> {
+    pub fn decode(desc: &MessageDescriptor, message: bytes::Bytes) -> Option<Json> {
         DynamicMessage::decode(desc.clone(), message).ok().map(Json)
     }
 }
@@ -94,7 +94,7 @@ impl Serialize for Json {
 
 /// Splits a byte stream into consecutive JSON objects.
 #[derive(Default)]
-pub(super) struct JsonSplitter {
+pub struct JsonSplitter {
     buffer: BytesMut,
     /// Bytes of the buffer that have been scanned.
     scanned: usize,
@@ -104,7 +104,7 @@ pub(super) struct JsonSplitter {
 }
 
 impl JsonSplitter {
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
@@ -114,7 +114,7 @@ impl JsonSplitter {
     }
 
     /// Returns the next complete object, or the whole buffer if it cannot start an object.
-    pub(super) fn next(&mut self) -> Option<Vec<u8>> {
+    pub fn next_object(&mut self) -> Option<Vec<u8>> {
         while let Some(byte) = self.buffer.get(self.scanned) {
             self.scanned += 1;
             match (self.in_string, byte) {
@@ -268,7 +268,7 @@ mod tests {
             let mut output = Vec::new();
             for chunk in stream.chunks(size) {
                 objects.push(chunk);
-                while let Some(object) = objects.next() {
+                while let Some(object) = objects.next_object() {
                     output.push(String::from_utf8(object).unwrap().trim().to_owned());
                 }
             }
@@ -282,8 +282,8 @@ mod tests {
     fn incomplete_object_stays_buffered() {
         let mut objects = JsonSplitter::default();
         objects.push(b"{}{\"a\":[}");
-        assert_eq!(objects.next().unwrap(), b"{}");
-        assert_eq!(objects.next(), None);
+        assert_eq!(objects.next_object().unwrap(), b"{}");
+        assert_eq!(objects.next_object(), None);
         assert_eq!(objects.buffered(), 7);
     }
 }

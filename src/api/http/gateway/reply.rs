@@ -16,7 +16,7 @@ use super::{
     error::GatewayError,
     transcoder::{Piece, Transcoder},
 };
-use base::compute;
+use crate::compute;
 
 const SLICE_BYTES: usize = 32 << 10;
 

@@ -3,8 +3,9 @@
 use axum::http::HeaderValue;
 
 use super::*;
-use crate::{membership::Versions, storage::Sizes};
 use base::types::ClusterId;
+use storage::Sizes;
+use store::membership::Versions;
 
 const FEATURES: &[Feature] =
     &[Feature { name: "InitialCorruptCheck", stage: "ALPHA", enabled: true }];

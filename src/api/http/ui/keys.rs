@@ -3,8 +3,8 @@
 use indicatif::HumanBytes;
 
 use super::html::{self, card, encode, escape, key_link};
-use crate::mvcc::{Directory, DirectoryEntry};
 use base::{kubernetes, proto::mvccpb::KeyValue};
+use store::mvcc::{Directory, DirectoryEntry};
 
 /// Entries per page.
 pub(super) const ENTRIES_MAX: usize = 200;

@@ -10,16 +10,14 @@ use super::{
     migrations, tenants,
     timeline::{self, RecentActivity},
 };
-use crate::{
-    grpc::slow_calls,
-    node::{Status, admin::Overview},
-};
+use crate::grpc::slow_calls;
 use base::{
     health::{Assessment, Finding, MemberRow, Severity, Verdict, format_age},
     kubernetes,
     proto::{care::Mark, connect::ClusterReport, mark::now_ms, throughput::ThroughputResponse},
     types::Identity,
 };
+use member::{Status, admin::Overview};
 
 /// Auto-reload interval.
 const REFRESH_SECS: u32 = 5;
@@ -128,7 +126,7 @@ fn store(PageData { status, admin, .. }: &PageData) -> String {
             HumanBytes(quota)
         )
     });
-    let stat = |count: fn(&crate::node::admin::KeyspaceStats) -> u64| {
+    let stat = |count: fn(&member::admin::KeyspaceStats) -> u64| {
         admin.stats.as_ref().map_or("counting".to_owned(), |s| HumanCount(count(s)).to_string())
     };
     let alarms: Vec<String> = status.alarms.iter().map(|alarm| alarm.kind.name()).collect();

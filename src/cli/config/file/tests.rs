@@ -1,10 +1,8 @@
 //! Tests of real-world config files, and of etcd's error messages for invalid ones.
 
 use super::*;
-use crate::{
-    config::{self, Config},
-    node::auto_compaction::Retention,
-};
+use crate::config::{self, Config};
+use member::auto_compaction::Retention;
 
 /// The sample file of older etcd releases, with null values and obsolete keys.
 const SAMPLE: &str = "\

@@ -1,7 +1,7 @@
 //! Tests of `--region`, `--zone` and `--role`.
 
 use super::*;
-use crate::membership::Role;
+use store::membership::Role;
 
 #[test]
 fn parses_region_and_zone() {

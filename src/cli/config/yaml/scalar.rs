@@ -3,7 +3,7 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use crate::settings::number;
+use settings::number;
 
 #[derive(Debug)]
 pub(super) struct Scalar {

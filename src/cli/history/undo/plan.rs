@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 
-use crate::cli::history::changes::KeyChange;
+use crate::history::changes::KeyChange;
 use base::{encryption::ScratchFile, proto::mvccpb::KeyValue, tool};
 
 /// Size above which the plan spills to disk.

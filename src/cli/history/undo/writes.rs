@@ -8,7 +8,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::plan::{Plan, Write};
-use crate::cli::{
+use crate::{
     history::{changes::content, reader::Cluster},
     progress::Progress,
 };

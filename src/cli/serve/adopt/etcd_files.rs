@@ -7,12 +7,10 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use crate::{
-    config::Config,
-    etcd_format::{self, EtcdDataDir, Membership},
-    raft::transport::Claim,
-};
+use crate::config::Config;
 use base::data_dir::{ADOPTED_LOG_DIR, DataDir, ETCD_FILES_DIR};
+use etcd_format::{EtcdDataDir, Membership};
+use raft::transport::Claim;
 
 /// etcd's data subdirectory. A regular file of this name keeps etcd from starting; without it etcd
 /// would bootstrap an empty cluster.
@@ -29,7 +27,7 @@ events without noticing. Orrery has logged the rollback command.
 ";
 
 /// Returns whether an adoption was ever started in `dir`.
-pub(in crate::cli) fn is_adopted(dir: &Path) -> bool {
+pub(crate) fn is_adopted(dir: &Path) -> bool {
     dir.join(ETCD_FILES_DIR).is_dir() || dir.join(CLAIM).exists()
 }
 
@@ -37,7 +35,7 @@ pub(in crate::cli) fn is_adopted(dir: &Path) -> bool {
 ///
 /// # Errors
 /// Fails without changing anything if the directory cannot be adopted.
-pub(in crate::cli) fn preserve_etcd_files(config: &Config) -> anyhow::Result<()> {
+pub(crate) fn preserve_etcd_files(config: &Config) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     let context = || format!("--adopt-etcd-data: --data-dir {}", dir.display());
     if !config.settings.adopt_etcd_data {
@@ -74,7 +72,7 @@ pub(super) fn etcd_data_dir(config: &Config) -> EtcdDataDir {
 }
 
 /// Returns the Raft log directory: a subdirectory of `--wal-dir` if that holds etcd's WAL.
-pub(in crate::cli) fn wal_dir(config: &Config) -> Option<PathBuf> {
+pub(crate) fn wal_dir(config: &Config) -> Option<PathBuf> {
     match is_adopted(&config.data_dir) {
         true => external_wal_dir(config).map(|dir| dir.join(ADOPTED_LOG_DIR)),
         false => config.wal_dir.clone(),

@@ -5,35 +5,35 @@ use std::time::Duration;
 use futures::{FutureExt, future::BoxFuture};
 
 use crate::{
-    node::{
-        ExitReason, Node, Options,
-        admin::{Admin, AdminRpcHandler},
-        admin_rpc::AdminContext,
-        admission::Admission,
-        audit::{AuditDeps, Auditor},
-        auth::{self, Authenticator},
-        bootstrap::{applied_state::AppliedState, peer_requests::PeerRequestHandler},
-        election::{placement::Placement, timing::ElectionTimeoutTuner},
-        health::HealthMonitor,
-        lease::{Leases, lessor::Lessor},
-        membership::Membership,
-        migration::{self, MigrationSender, Migrations, RequestRouter, RouterDeps},
-        peer_rpc::{leader_client::LeaderClient, versions::PeerVersions},
-        proposal::{Proposer, pending::PendingProposals},
-        quota::Quota,
-        rate_limit::{self, LocalUsage, RateLimiter},
-        read::Reader,
-        recovery::QuorumRecovery,
-        region::Regions,
-        snapshot::SnapshotExporter,
-        status::StatusHandle,
-        version::{VersionMonitor, downgrade::Downgrades, format_upgrade::FormatUpgrader},
-    },
-    raft::Raft,
-    storage::Storage,
-    watch::WatchHub,
+    ExitReason, Node, Options,
+    admin::{Admin, AdminRpcHandler},
+    admin_rpc::AdminContext,
+    admission::Admission,
+    bootstrap::{applied_state::AppliedState, peer_requests::PeerRequestHandler},
+    election::{placement::Placement, timing::ElectionTimeoutTuner},
+    membership::Membership,
+    recovery::QuorumRecovery,
+    region::Regions,
+    status::StatusHandle,
 };
 use base::sync::watch;
+use migration::{MigrationSender, Migrations, RequestRouter, RouterDeps};
+use node::{
+    audit::{AuditDeps, Auditor},
+    auth::{self, Authenticator},
+    health::HealthMonitor,
+    lease::{Leases, lessor::Lessor},
+    peer_rpc::{leader_client::LeaderClient, versions::PeerVersions},
+    proposal::{Proposer, pending::PendingProposals},
+    quota::Quota,
+    rate_limit::{self, LocalUsage, RateLimiter},
+    read::Reader,
+    snapshot::SnapshotExporter,
+    version::{VersionMonitor, downgrade::Downgrades, format_upgrade::FormatUpgrader},
+};
+use raft::Raft;
+use storage::Storage;
+use watch_hub::WatchHub;
 
 /// The handles of a member's components, and their background tasks.
 pub(super) struct Handles {
@@ -219,7 +219,12 @@ fn migration_deps(
     node: &Node,
 ) -> migration::MigrationDeps {
     migration::MigrationDeps {
-        rebuild: migration::RebuildConfig::new(&options.admin, options.identity.member),
+        rebuild: migration::RebuildConfig::new(
+            options.admin.rebuild_source_with.as_deref(),
+            options.admin.scratch.as_deref(),
+            options.admin.keys.as_ref(),
+            options.identity.member,
+        ),
         retention: options.admin.retention,
         exporter: node.exporter.clone(),
         identity: options.identity,

@@ -6,23 +6,21 @@ use tracing::warn;
 
 use super::Options;
 use crate::{
-    membership::Members,
-    node::{
-        bootstrap::{metered_fs::MeteredFileSystem, roles},
-        memory::MemoryTuner,
-        recovery,
-    },
-    raft::StartError,
-    state_machine::StateMachine,
-    storage::{self, Format, Storage},
-    watch::WatchHub,
+    bootstrap::{metered_fs::MeteredFileSystem, roles},
+    memory::MemoryTuner,
+    recovery,
 };
 use base::{
-    log::{Log, LogReader, Writer},
     proto::etcdserverpb::Member,
     telemetry::METRICS,
     types::{LogId, Version},
 };
+use raft::StartError;
+use raft_log::{Log, LogReader, Writer};
+use state_machine::StateMachine;
+use storage::{Format, Storage};
+use store::membership::Members;
+use watch_hub::WatchHub;
 
 /// The open store and Raft log of a member.
 pub(super) struct OpenedStorage {

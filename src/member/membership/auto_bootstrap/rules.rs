@@ -5,15 +5,13 @@ use std::collections::BTreeSet;
 use sha2::{Digest, Sha256};
 
 use super::MemberList;
-use crate::{
-    membership::{Role, ids},
-    raft::transport::{DataSource, Offer, PeerState},
-};
 use base::{
     network::PeerUrl,
     proto::etcdserverpb::Member,
     types::{ClusterId, Identity, MemberId},
 };
+use raft::transport::{DataSource, Offer, PeerState};
+use store::membership::{Role, ids};
 
 /// The result of polling one listed member.
 pub(super) struct Answer {

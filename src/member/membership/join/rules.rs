@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-use crate::membership::{MemberRow, Members, Role, ids};
 use base::{network::PeerUrl, proto::care::JoinRequest, types::MemberId};
+use store::membership::{MemberRow, Members, Role, ids};
 
 pub(super) const CATCHING_UP: &str = "the learner is catching up";
-pub(in crate::node::membership) const NOT_WANTED: &str =
+pub(in crate::membership) const NOT_WANTED: &str =
     "this member is not wanted; to add it, include its name in `orrery members set`";
 const CHANGING: &str = "a membership change is in progress";
 const TOO_SOON: &str = "a member was replaced within --join-replace-interval";

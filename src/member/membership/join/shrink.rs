@@ -8,10 +8,7 @@ use tracing::{info, warn};
 
 use self::rules::Step;
 use super::{JoinCoordinator, RETRY_INTERVAL, STEP_TIMEOUT};
-use crate::{
-    membership::{Members, history},
-    node::{Error, admin_rpc::AdminRpcError, leadership::transfer_leader},
-};
+use crate::admin_rpc::AdminRpcError;
 use base::{
     proto::{
         care::{SetMembersRequest, SetMembersResponse, admin_peer_request::Query},
@@ -20,6 +17,8 @@ use base::{
     },
     types::{Format, MemberId},
 };
+use node::{Error, leadership::transfer_leader};
+use store::membership::{Members, history};
 
 impl JoinCoordinator {
     /// Passes a request to the leader's [`JoinCoordinator::set_members`].

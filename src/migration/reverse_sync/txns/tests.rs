@@ -3,14 +3,12 @@
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::*;
-use crate::{
-    state_machine::{Entry, Payload, Reply, StateMachine},
-    storage::{Location, Storage},
-};
 use base::{
     proto::command::{Command, command::Operation},
     types::LogId,
 };
+use state_machine::{Entry, Payload, Reply, StateMachine};
+use storage::{Location, Storage};
 
 struct Store(Storage, StateMachine);
 

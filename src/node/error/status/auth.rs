@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-use crate::auth::Rejection;
+use store::auth::Rejection;
 
 pub(super) fn from_rejection(rejection: Rejection) -> (Code, &'static str) {
     use Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unknown};

@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-use crate::{migration::Rejection, source_client};
+use store::migration::Rejection;
 
 pub(super) fn from_rejection(rejection: &Rejection) -> (Code, String) {
     let code = match rejection {

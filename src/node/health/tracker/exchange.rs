@@ -1,12 +1,12 @@
 //! Schedules the exchanges of reports, and takes their results.
 
 use super::{Tracker, millis};
-use crate::node::health::limits::Limits;
+use crate::health::limits::Limits;
 use base::{proto::health::HealthReport, types::MemberId};
 
 impl Tracker {
     /// Returns the peers to exchange reports with now. Each needs [`Tracker::end_exchange`].
-    pub(in crate::node::health) fn begin_exchanges(&mut self) -> Vec<MemberId> {
+    pub(in crate::health) fn begin_exchanges(&mut self) -> Vec<MemberId> {
         let Limits { tick, exchange, .. } = self.limits;
         let interval = if self.is_anyone_checking() { tick / 2 } else { exchange };
         let mut due = Vec::new();
@@ -19,11 +19,7 @@ impl Tracker {
     }
 
     /// Takes the peer's response, or `None` if there was none.
-    pub(in crate::node::health) fn end_exchange(
-        &mut self,
-        id: MemberId,
-        report: Option<HealthReport>,
-    ) {
+    pub(in crate::health) fn end_exchange(&mut self, id: MemberId, report: Option<HealthReport>) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.end_exchange();
         match report {
@@ -33,17 +29,13 @@ impl Tracker {
     }
 
     /// See [`Peer::receive`](super::Peer::receive).
-    pub(in crate::node::health) fn receive(
-        &mut self,
-        from: MemberId,
-        report: HealthReport,
-    ) -> bool {
+    pub(in crate::health) fn receive(&mut self, from: MemberId, report: HealthReport) -> bool {
         self.peers.get_mut(&from).is_some_and(|peer| peer.receive(report))
     }
 
     /// Returns the report for peers. `applied` is the current index, which may be newer than the
     /// last sample.
-    pub(in crate::node::health) fn report(&mut self, applied: u64) -> HealthReport {
+    pub(in crate::health) fn report(&mut self, applied: u64) -> HealthReport {
         self.sequence += 1;
         let flapping = self.peers.iter().filter(|(_, peer)| peer.is_flapping);
         HealthReport {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::Tracker;
-use crate::node::health::{
+use crate::health::{
     limits::{LOG_BACKLOG_MAX, STALL_FATAL},
     peer::{Contact, Peer},
 };
@@ -11,16 +11,16 @@ use base::{proto::health::Condition, types::MemberId};
 
 /// The advice to transfer leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StepDown {
+pub struct StepDown {
     /// Completes a sentence whose subject is the leader.
-    pub(crate) reason: &'static str,
+    pub reason: &'static str,
     /// The members that would do better. Never empty.
-    pub(crate) successors: Vec<MemberId>,
+    pub successors: Vec<MemberId>,
 }
 
 /// Whether leadership may move to a peer automatically. Better values compare less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Eligibility {
+pub enum Eligibility {
     /// Nothing speaks against it. This includes earlier releases, which send no reports.
     Eligible,
     /// It works now, but failed recently or reaches fewer voters than this member.
@@ -66,7 +66,7 @@ impl Tracker {
         self.progress.voters.iter().copied().filter(is_linked).collect()
     }
 
-    pub(in crate::node::health) fn eligibility(&self, id: MemberId) -> Eligibility {
+    pub(in crate::health) fn eligibility(&self, id: MemberId) -> Eligibility {
         let Some(peer) = self.peers.get(&id) else { return Eligibility::Eligible };
         if peer.contact == Contact::Lost
             || peer.condition().is_some_and(|c| c != Condition::Healthy)
@@ -80,7 +80,7 @@ impl Tracker {
     }
 
     /// Returns the advice to step down, if this member leads and another would do better.
-    pub(in crate::node::health) fn step_down(&self) -> Option<StepDown> {
+    pub(in crate::health) fn step_down(&self) -> Option<StepDown> {
         self.stall_step_down().or_else(|| self.flapping_step_down()).or_else(|| {
             self.advise("reaches fewer voters than another member", |_, peer| {
                 peer.better_links.age() >= self.limits.better_links && !self.is_held_down(peer)

@@ -6,11 +6,9 @@ use std::{
 };
 
 use super::unapplied::UnappliedRevokes;
-use crate::{
-    lease::{Cadence, ExpiryQueue, Renewal},
-    node::lease::TTL_DEFERRED,
-};
+use crate::lease::TTL_DEFERRED;
 use base::types::LeaseId;
+use store::lease::{Cadence, ExpiryQueue, Renewal};
 
 /// Interval between scans of all leases for checkpoints. A leader that fails within this time plus
 /// 1 s has checkpointed none of the time that it counted.
@@ -133,7 +131,7 @@ impl Timers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease::Lease;
+    use store::lease::Lease;
 
     #[test]
     fn timers_run_only_while_leader_in_their_term() {

@@ -8,12 +8,13 @@ use std::{collections::BTreeMap, io, ops::Range};
 
 use prost::Message;
 
-use crate::{raft::Raft, storage::off_thread};
 use base::{
-    log::EntryKind,
     proto::command::{Command, command::Operation},
     types::LeaseId,
 };
+use raft::Raft;
+use raft_log::EntryKind;
+use storage::off_thread;
 
 /// Maximum bytes per log read.
 const READ_BYTES_MAX: usize = 4 << 20;

@@ -3,8 +3,9 @@
 use futures::FutureExt;
 
 use super::*;
-use crate::{raft::ProposalId, state_machine::Reply};
 use base::types::Revision;
+use raft::ProposalId;
+use state_machine::Reply;
 
 const LOCAL: MemberId = MemberId(1);
 const EPOCH: u64 = 7;

@@ -9,7 +9,7 @@ use tracing::{
 };
 
 use super::*;
-use crate::raft::transport::error_log::LogDeduplicator;
+use crate::transport::error_log::LogDeduplicator;
 
 /// Captures each warning as a line of `field=value` pairs.
 #[derive(Clone, Default)]

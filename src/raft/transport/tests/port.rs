@@ -7,7 +7,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::raft::{
+use crate::{
     frame,
     message::Message,
     transport::{

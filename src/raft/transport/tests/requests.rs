@@ -6,7 +6,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::raft::{
+use crate::{
     message::Message,
     transport::handshake::{FORMAT, HelloReply, Preface, sniff},
 };

@@ -7,7 +7,7 @@ use tokio::{
 };
 
 use super::{requests::stalled_peer, *};
-use crate::raft::{
+use crate::{
     frame::Decoder,
     message::Message,
     transport::{

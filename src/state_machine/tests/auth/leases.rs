@@ -4,12 +4,10 @@ use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::*;
-use crate::{
-    auth::{Access, AuthInfo, Rules},
-    state_machine::permission::Authorizer,
-    storage::tests::bytes_scanned,
-};
+use crate::permission::Authorizer;
 use base::types::KeyRange;
+use storage::perf_counters::bytes_scanned;
+use store::auth::{Access, AuthInfo, Rules};
 
 /// Sorted. Includes keys that are adjacent or prefixes of each other.
 const KEYS: [&str; 16] =

@@ -1,14 +1,12 @@
 //! First pass of a compaction round: scans the index, where the versions of a key are adjacent.
 
 use super::{ROWS_PER_WRITE, has_origins, remove_unused_origin};
-use crate::{
-    mvcc::index,
-    storage::{
-        Batch, Error, Snapshot,
-        tables::{self, CompactionRow, Table},
-    },
-};
+use crate::mvcc::index;
 use base::types::SubRevision;
+use storage::{
+    Batch, Error, Snapshot,
+    tables::{self, CompactionRow, Table},
+};
 
 /// Deletes the versions that are superseded at the round's target revision. Uses 16 bytes of memory
 /// per key modified in the round.

@@ -3,17 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::{Store, revision};
-use crate::{
-    mvcc::{
-        compaction::{self, Compactor},
-        history, index,
-    },
-    storage::{
-        Error, Rows,
-        tables::{self, Table},
-    },
+use crate::mvcc::{
+    compaction::{self, Compactor},
+    history, index,
 };
 use base::types::SubRevision;
+use storage::{
+    Error, Rows,
+    tables::{self, Table},
+};
 
 /// Returns a store with revisions 2 to 31 and compact revision 30. An earlier round up to 7 kept
 /// `c` (since deleted) and `d`.

@@ -3,11 +3,12 @@
 use proptest::prelude::*;
 
 use super::{Store, range_all};
-use crate::{mvcc::View, storage::Rows};
+use crate::mvcc::View;
 use base::{
     proto::etcdserverpb::RangeRequest,
     types::{KeyRange, Revision},
 };
+use storage::Rows;
 
 const KEYS: usize = 60;
 

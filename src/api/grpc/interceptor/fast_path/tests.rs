@@ -8,13 +8,9 @@ use tonic::{async_trait, service::Routes};
 use tower::ServiceExt;
 
 use super::*;
-use crate::{
-    grpc::{
-        Metrics, MetricsLevel, RpcResult, intercepted, readiness::Readiness,
-        require_leader::LeaderMonitor,
-    },
-    node::{Error, ServingMode},
-    settings::Settings,
+use crate::grpc::{
+    Metrics, MetricsLevel, RpcResult, intercepted, readiness::Readiness,
+    require_leader::LeaderMonitor,
 };
 use base::{
     proto::etcdserverpb::{
@@ -24,6 +20,9 @@ use base::{
     },
     sync::watch,
 };
+use member::ServingMode;
+use node::Error;
+use settings::Settings;
 
 /// A KV service whose methods variously return metadata, fail, hang, or return an empty response.
 struct MockKv;

@@ -1,12 +1,12 @@
 //! Tests of the join rules. The joining member always has ID 9.
 
 use super::*;
-use crate::membership::Labels;
 use base::proto::etcdserverpb::Member;
+use store::membership::Labels;
 
 /// Parses one word per member: its ID, a letter each for name and host, then flags. `l` marks a
 /// learner, each `-` a minute of downtime, `~` a lagging member, and `z` a member in the zone.
-pub(in crate::node::membership::join) fn cluster(spec: &str) -> (Members, ClusterHealth) {
+pub(in crate::membership::join) fn cluster(spec: &str) -> (Members, ClusterHealth) {
     let (down, caught_up, voters) = Default::default();
     let (mut members, minute) = (Members::default(), Duration::from_mins(1));
     let mut health = ClusterHealth {

@@ -1,10 +1,11 @@
 //! Rules for accepting a list of wanted members, and for the order of the removals.
 
-use crate::{membership::Members, node::membership::join::rules::ClusterHealth};
+use crate::membership::join::rules::ClusterHealth;
 use base::{
     proto::care::{SetMembersResponse, history_identity::Origin},
     types::MemberId,
 };
+use store::membership::Members;
 
 /// Limits on the list, which every member holds in memory.
 const NAMES_MAX: usize = 1000;
@@ -111,10 +112,8 @@ fn successors(members: &Members, health: &ClusterHealth) -> Result<Vec<MemberId>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        membership::{Labels, Role},
-        node::membership::join::rules::tests::cluster,
-    };
+    use crate::membership::join::rules::tests::cluster;
+    use store::membership::{Labels, Role};
 
     /// `wanted` has one letter per name. See [`cluster`] for `spec`.
     fn wanting(spec: &str, wanted: &str) -> (Members, ClusterHealth) {
