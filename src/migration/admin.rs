@@ -139,13 +139,14 @@ impl MigrationSupervisor {
             return self.list(name, vec![steps::unchanged(name, Stage::Moved)]).await;
         }
         let (report, link) = self.preflight(&task).await?;
-        let checked = task.check_cutover(&link, Duration::from_millis(req.quiet_ms)).await?;
+        let checked =
+            task.cutover().check_cutover(&link, Duration::from_millis(req.quiet_ms)).await?;
         let warnings = self.fill_report(report.clone(), "").await?.warnings;
         if req.dry_run {
             let steps = steps::cutover(&report, &self.client_urls());
             return self.respond(name, steps, warnings).await;
         }
-        let outcome = task.cut_over(&link, checked).await?;
+        let outcome = task.cutover().cut_over(&link, checked).await?;
         self.respond(name, vec![steps::switched(name, Stage::Moved, &outcome)], warnings).await
     }
 
@@ -170,7 +171,7 @@ impl MigrationSupervisor {
         let (report, link) = self.preflight(task).await?;
         let checked = match task.has_prefix() {
             true => task.check_conflicts(&link).await,
-            false => task.check_rollback(&link, force).await.map(|()| None),
+            false => task.cutover().check_rollback(&link, force).await.map(|()| None),
         };
         let mut warnings = Vec::from_iter(match checked {
             Err(MigrationError::Conflict(detail)) if force => {
@@ -195,7 +196,7 @@ impl MigrationSupervisor {
                 true => task.roll_back_prefix(&link, force).await?,
                 false => {
                     task.push_users(&link, force).await?;
-                    task.roll_back(&link).await?
+                    task.cutover().roll_back(&link).await?
                 }
             };
             steps = vec![steps::switched(name, Stage::Following, &outcome)];
@@ -229,7 +230,7 @@ impl MigrationSupervisor {
             _ => standby.leaves_raised,
         };
         let steps = steps::delete(name, &standby, leaves_raised);
-        let late_writes = task.as_ref().and_then(|task| task.progress.borrow().late_writes.clone());
+        let late_writes = task.as_ref().and_then(|task| task.progress.borrow().late.writes.clone());
         let mut warnings = Vec::from_iter(
             late_writes.map(|detail| format!("{name} differs from this cluster: {detail}")),
         );

@@ -103,7 +103,12 @@ impl MigrationDeps {
     }
 }
 
-impl SyncTask {
+/// Moves the writes from one side to the other.
+pub(crate) struct Cutover<'a> {
+    task: &'a SyncTask,
+}
+
+impl Cutover<'_> {
     /// Runs the slow checks for a cutover. Returns the revision up to which direct writes are ruled
     /// out.
     pub(super) async fn check_cutover(
@@ -112,21 +117,21 @@ impl SyncTask {
         quiet: Duration,
     ) -> Result<i64, MigrationError> {
         let header = link.head().await?;
-        self.reach_term(&header).await?;
-        self.wait_revision(header.revision, CATCH_UP_MAX).await?;
+        self.task.reach_term(&header).await?;
+        self.task.wait_revision(header.revision, CATCH_UP_MAX).await?;
         self.verify_in_sync(link).await?;
-        if self.has_same_users(link).await? != Some(true) {
-            self.copy_users(link).await?;
+        if self.task.has_same_users(link).await? != Some(true) {
+            self.task.copy_users(link).await?;
         }
-        self.check_value_sizes().await?;
-        let after = self.revision_ago(quiet).await?;
-        let last = self.head();
+        self.task.check_value_sizes().await?;
+        let after = self.task.revision_ago(quiet).await?;
+        let last = self.task.head();
         let req = Forwarded { version: 0, after, wants_renewals: false };
-        let forwarded = self.drain_members(req, DRAIN_MAX).await;
+        let forwarded = self.task.drain_members(req, DRAIN_MAX).await;
         let leases = link.leases().await?.into_iter().collect();
-        self.check_compacted(after, &forwarded, quiet).await?;
-        self.check_direct_writes((after, last), forwarded, leases).await?;
-        self.check_renewals(link, quiet).await?;
+        self.task.check_compacted(after, &forwarded, quiet).await?;
+        self.task.check_direct_writes((after, last), forwarded, leases).await?;
+        self.task.check_renewals(link, quiet).await?;
         Ok(last)
     }
 
@@ -138,29 +143,30 @@ impl SyncTask {
     ) -> Result<CutoverResult, MigrationError> {
         let sync = |version| async move {
             let req = Forwarded { version, after: checked, wants_renewals: false };
-            let forwarded = self.drain_members(req, DRAIN_MAX).await;
+            let forwarded = self.task.drain_members(req, DRAIN_MAX).await;
             let (last, leases) = loop {
                 let before = link.head().await?.revision;
-                let leases = self.diff_final_leases(link, forwarded.unreachable.is_none()).await?;
-                let (last, users) = tokio::join!(link.head(), self.has_same_users(link));
+                let leases =
+                    self.task.diff_final_leases(link, forwarded.unreachable.is_none()).await?;
+                let (last, users) = tokio::join!(link.head(), self.task.has_same_users(link));
                 if users? == Some(false) {
                     return Err(MigrationError::UsersChanging);
                 }
                 let last = last?;
-                self.check_term(&last)?;
+                self.task.check_term(&last)?;
                 match (last.revision, leases) {
-                    (last, Some(leases)) if last == before || self.has_prefix() => {
+                    (last, Some(leases)) if last == before || self.task.has_prefix() => {
                         break (last, leases);
                     }
                     _ => sleep(SETTLE_DELAY).await,
                 }
             };
-            self.wait_revision(last, FENCE_MAX).await?;
-            self.check_direct_writes((checked, last), forwarded, leases.ids.clone()).await?;
-            self.apply_leases(leases).await?;
+            self.task.wait_revision(last, FENCE_MAX).await?;
+            self.task.check_direct_writes((checked, last), forwarded, leases.ids.clone()).await?;
+            self.task.apply_leases(leases).await?;
             Ok(last)
         };
-        self.with_fence((Stage::Fenced, Stage::Moved), FENCE_MAX, sync).await
+        self.task.with_fence((Stage::Fenced, Stage::Moved), FENCE_MAX, sync).await
     }
 
     /// Runs the slow checks for a rollback.
@@ -169,13 +175,13 @@ impl SyncTask {
         link: &Link,
         force: bool,
     ) -> Result<(), MigrationError> {
-        self.wait_synced(self.head(), CATCH_UP_MAX).await?;
+        self.task.wait_synced(self.task.head(), CATCH_UP_MAX).await?;
         if !force {
-            self.check_lease_ttls(link).await?;
+            self.task.check_lease_ttls(link).await?;
         }
         self.verify_in_sync(link).await?;
         // Must be last, because the caller ignores its conflict error under `force`.
-        self.push_users(link, false).await
+        self.task.push_users(link, false).await
     }
 
     pub(super) async fn roll_back(&self, link: &Link) -> Result<CutoverResult, MigrationError> {
@@ -185,8 +191,8 @@ impl SyncTask {
                 Err(MigrationError::Behind(..)) => {}
                 result => return result,
             }
-            let lag = self.head() - self.progress.borrow().confirmed;
-            self.deps.lift_fence().await?;
+            let lag = self.task.head() - self.task.progress.borrow().reverse.confirmed;
+            self.task.deps.lift_fence().await?;
             sleep(FENCE_GAP).await;
             if !attempts.should_retry(lag) {
                 return self.try_roll_back(link, FENCE_MAX).await;
@@ -201,38 +207,44 @@ impl SyncTask {
         catch_up: Duration,
     ) -> Result<CutoverResult, MigrationError> {
         let sync = |_| async move {
-            let (view, _) = self.state(Freshness::Any).await?;
+            let (view, _) = self.task.state(Freshness::Any).await?;
             let (last, users) = (view.keys().revision().get(), view.auth()?);
             drop(view);
-            if !self.is_auth_pushed(users) {
+            if !self.task.is_auth_pushed(users) {
                 return Err(MigrationError::UsersChanging);
             }
-            self.wait_synced(last, catch_up).await?;
+            self.task.wait_synced(last, catch_up).await?;
             link.head().await?;
             let remote = link.leases().await?;
             // A client may have been granted a full TTL just before the fence.
             link.renew(remote.clone()).await?;
-            self.push_leases(link, remote).await?;
-            self.push_compaction(link, last).await?;
+            self.task.push_leases(link, remote).await?;
+            self.task.push_compaction(link, last).await?;
             match link.head().await?.revision == last {
                 true => Ok(last),
                 false => Err(MigrationError::Inconclusive),
             }
         };
-        self.with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
+        self.task.with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
     }
 
     async fn verify_in_sync(&self, link: &Link) -> Result<(), MigrationError> {
         for _ in 0..COMPARISONS_MAX {
-            if !self.standby.stage().is_following() {
-                let confirmed = self.progress.borrow().confirmed;
-                self.push_compaction(link, confirmed).await?;
+            if !self.task.standby.stage().is_following() {
+                let confirmed = self.task.progress.borrow().reverse.confirmed;
+                self.task.push_compaction(link, confirmed).await?;
             }
-            if self.compare(link, None).await? == Verdict::Same {
+            if self.task.compare(link, None).await? == Verdict::Same {
                 return Ok(());
             }
         }
         Err(MigrationError::Inconclusive)
+    }
+}
+
+impl SyncTask {
+    pub(crate) fn cutover(&self) -> Cutover<'_> {
+        Cutover { task: self }
     }
 
     /// Raises `fence`, runs `sync` and moves to stage `to`. `sync` receives the fence's stage

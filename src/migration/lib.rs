@@ -19,6 +19,7 @@ mod cutover;
 mod error;
 mod monitor;
 mod prefix;
+mod progress;
 mod rebuild;
 mod reverse_sync;
 mod router;

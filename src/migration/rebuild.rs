@@ -79,21 +79,26 @@ impl Drop for KillOnDrop {
     }
 }
 
-impl SyncTask {
+/// Has a diverged source rebuilt.
+pub(crate) struct Rebuilder<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
+impl Rebuilder<'_> {
     /// Rebuilds the source whenever it diverges. Returns immediately if no binary is configured.
     pub(super) async fn rebuild_loop(&self) {
-        let Some(rebuild) = &self.deps.rebuild else { return };
-        let (mut connections, mut pause) = (self.deps.connections.clone(), BACKOFF);
+        let Some(rebuild) = &self.task.deps.rebuild else { return };
+        let (mut connections, mut pause) = (self.task.deps.connections.clone(), BACKOFF);
         while connections.wait_for(|c| !c.standby.divergence.is_empty()).await.is_ok() {
             sleep(GRACE_PERIOD).await;
             let (name, reason) =
-                (&self.standby.name, connections.borrow().standby.divergence.clone());
-            let has_writes = self.progress.borrow().late_writes.is_some();
-            if reason.is_empty() || has_writes || self.assess_loss().await.is_some() {
+                (&self.task.standby.name, connections.borrow().standby.divergence.clone());
+            let has_writes = self.task.progress.borrow().late.writes.is_some();
+            if reason.is_empty() || has_writes || self.task.assess_loss().await.is_some() {
                 continue;
             }
             warn!(name, reason, "rebuilding source cluster");
-            self.progress.send_modify(|progress| progress.is_rebuilding = true);
+            self.task.progress.send_modify(|progress| progress.rebuild.is_running = true);
             let failure = self.rebuild(rebuild, &reason).await.err().map(|e| e.to_string());
             match &failure {
                 None => {
@@ -104,7 +109,9 @@ impl SyncTask {
                 }
                 Some(error) => warn!(name, error, ?pause, "failed to rebuild source cluster"),
             }
-            self.progress.send_modify(|p| (p.is_rebuilding, p.rebuild_error) = (false, failure));
+            self.task
+                .progress
+                .send_modify(|p| (p.rebuild.is_running, p.rebuild.error) = (false, failure));
             sleep(pause).await;
             pause = (pause * 2).min(BACKOFF_MAX);
         }
@@ -120,13 +127,17 @@ impl SyncTask {
         dir.parent().map_or(Ok(()), fs::create_dir_all)?;
         fs::create_dir(dir)?;
         let file = std::path::absolute(dir.join("source.db"))?;
-        let urls: Vec<String> = self.source.links().iter().map(|l| l.url().to_string()).collect();
+        let urls: Vec<String> =
+            self.task.source.links().iter().map(|l| l.url().to_string()).collect();
         let mut command = Command::new(binary);
-        command.arg(&file).env("ORRERY_SOURCE", &self.standby.name).env("ORRERY_REASON", reason);
+        command
+            .arg(&file)
+            .env("ORRERY_SOURCE", &self.task.standby.name)
+            .env("ORRERY_REASON", reason);
         command.env("ORRERY_SOURCE_ENDPOINTS", urls.join(","));
-        let outcome = match self.deps.exporter.save_as(file.clone()).await {
+        let outcome = match self.task.deps.exporter.save_as(file.clone()).await {
             // Recheck for direct writes, since saving can take minutes.
-            Ok(()) => match self.assess_loss().await {
+            Ok(()) => match self.task.assess_loss().await {
                 None => run(command, dir).await,
                 Some(loss) => Err(io::Error::other(loss)),
             },

@@ -48,27 +48,32 @@ struct RoundResult {
     too_large: Option<source_client::Error>,
 }
 
-impl SyncTask {
+/// Replicates local revisions to the source after the cutover.
+pub(crate) struct ReverseSync<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
+impl ReverseSync<'_> {
     pub(super) async fn reverse_sync(&self) -> Result<Infallible, MigrationError> {
-        let id = self.deps.connections.borrow().standby.cluster_id;
-        let link = self.source.link_preferring(id).await?;
+        let id = self.task.deps.connections.borrow().standby.cluster_id;
+        let link = self.task.source.link_preferring(id).await?;
         let header = link.head().await?;
         // Read after the source's revision: another leader may have synced more than is applied
         // locally.
-        let (view, standby) = self.state(Freshness::Linearizable).await?;
+        let (view, standby) = self.task.state(Freshness::Linearizable).await?;
         check_syncable(&view, header.revision)?;
         drop(view);
         if !link.is_verified() || header.revision != standby.moved_at {
-            Box::pin(self.verify_after_cutover(&link, &header, &standby)).await?;
+            Box::pin(self.task.verify_after_cutover(&link, &header, &standby)).await?;
         }
-        self.progress.send_modify(|p| (p.late_writes, p.is_checked) = (None, false));
+        self.task.progress.send_modify(|p| (p.late.writes, p.late.is_checked) = (None, false));
         self.record_synced(header.revision);
-        self.clear_error();
+        self.task.clear_error();
         tokio::select! {
             result = self.sync_loop(&link, header.revision) => result,
             result = self.push_loop(&link) => result,
-            result = self.compare_loop(&link) => result,
-            result = self.position_loop(&link) => result,
+            result = self.task.compare_loop(&link) => result,
+            result = self.task.position_loop(&link) => result,
         }
     }
 
@@ -76,20 +81,20 @@ impl SyncTask {
     async fn sync_loop(&self, link: &Link, mut done: i64) -> Result<Infallible, MigrationError> {
         let (mut pacer, mut start) = (Pacer::default(), Instant::now());
         loop {
-            if self.wait_revision(done + 1, POLL_INTERVAL).await.is_err() {
+            if self.task.wait_revision(done + 1, POLL_INTERVAL).await.is_err() {
                 continue;
             }
             // Do not batch under a write fence: no more revisions come, and writes are waiting.
-            if self.deps.connections.borrow().standby.stage() == Stage::Moved {
+            if self.task.deps.connections.borrow().standby.stage() == Stage::Moved {
                 let left = BATCH_DELAY.saturating_sub(start.elapsed());
-                let _ = self.wait_revision(done + to_i64(pacer.round), left).await;
+                let _ = self.task.wait_revision(done + to_i64(pacer.round), left).await;
             }
             start = Instant::now();
-            let (view, _) = self.state(Freshness::Any).await?;
+            let (view, _) = self.task.state(Freshness::Any).await?;
             check_syncable(&view, done)?;
             let build = move || no_yield_if(true, || txns::next_round(&view, done, pacer));
             let round = off_thread(build).await?;
-            self.fence_in_doubt(link, &round.deleted, done).await?;
+            self.task.fence_in_doubt(link, &round.deleted, done).await?;
             let sent = round.chains.len();
             let calls = round
                 .chains
@@ -112,8 +117,9 @@ impl SyncTask {
     }
 
     fn record_synced(&self, revision: i64) {
-        self.progress.send_modify(|p| {
-            (p.synced, p.confirmed, p.common) = (Some(revision), revision, revision)
+        self.task.progress.send_modify(|p| {
+            (p.reverse.synced, p.reverse.confirmed, p.reverse.common) =
+                (Some(revision), revision, revision)
         });
     }
 
@@ -122,7 +128,7 @@ impl SyncTask {
         link: &Link,
         ids: BTreeSet<LeaseId>,
     ) -> Result<(), MigrationError> {
-        let (view, _) = self.state(Freshness::Any).await?;
+        let (view, _) = self.task.state(Freshness::Any).await?;
         let mut grants = Vec::new();
         for id in ids {
             let ttl = view.lease(id)?.map_or(leases::EXPIRED_TTL_SECS, |l| l.ttl_secs);
@@ -136,21 +142,23 @@ impl SyncTask {
         loop {
             link.check_usable()?;
             let (at, revision) = (Instant::now(), link.head().await?.revision);
-            self.record_poll(at, revision);
-            let (view, _) = self.state(Freshness::Linearizable).await?;
+            self.task.record_poll(at, revision);
+            let (view, _) = self.task.state(Freshness::Linearizable).await?;
             check_syncable(&view, revision)?;
             drop(view);
             // Never compact beyond the synced revision, which would hide direct writes.
-            let confirmed = self.progress.borrow().confirmed;
-            self.push_compaction(link, confirmed).await?;
+            let confirmed = self.task.progress.borrow().reverse.confirmed;
+            self.task.push_compaction(link, confirmed).await?;
             // Not fatal for revision sync. A rollback retries and reports the error.
-            if let Err(err) = self.push_users(link, false).await {
+            if let Err(err) = self.task.push_users(link, false).await {
                 debug!(trouble = %err, "failed to push users to source cluster");
             }
             sleep(POLL_INTERVAL).await;
         }
     }
+}
 
+impl SyncTask {
     /// Compacts the source to the local compact revision, unless that is above `revision`.
     pub(super) async fn push_compaction(
         &self,
@@ -159,12 +167,12 @@ impl SyncTask {
     ) -> Result<(), MigrationError> {
         let compact =
             self.state(Freshness::Any).await?.0.keys().compact_rev().map_or(0, Revision::get);
-        if compact <= self.progress.borrow().pushed_compact || compact > revision {
+        if compact <= self.progress.borrow().reverse.pushed_compact || compact > revision {
             return Ok(());
         }
         match link.call(CompactionRequest { revision: compact, physical: false }).await {
             Err(error) if !error.is_compacted() => return Err(error.into()),
-            Ok(_) | Err(_) => self.progress.send_modify(|p| p.pushed_compact = compact),
+            Ok(_) | Err(_) => self.progress.send_modify(|p| p.reverse.pushed_compact = compact),
         }
         Ok(())
     }
@@ -176,7 +184,8 @@ impl SyncTask {
         limit: Duration,
     ) -> Result<(), MigrationError> {
         let mut progress = self.progress.subscribe();
-        let synced = async { progress.wait_for(|p| p.synced >= Some(revision)).await.is_ok() };
+        let synced =
+            async { progress.wait_for(|p| p.reverse.synced >= Some(revision)).await.is_ok() };
         timeout(limit, synced).await.map(drop).map_err(|_| self.lag_error("the source", limit))
     }
 }

@@ -11,7 +11,7 @@ pub(crate) mod login;
 pub(crate) mod records;
 pub(crate) mod users;
 
-use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use tokio::{
@@ -20,7 +20,10 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{MigrationDeps, error::MigrationError, monitor::direct_renewals::RenewalTracker};
+use super::{
+    MigrationDeps, error::MigrationError, progress::Progress, rebuild::Rebuilder,
+    reverse_sync::ReverseSync,
+};
 use base::{
     panics::contain,
     proto::{
@@ -30,11 +33,11 @@ use base::{
     sync::watch,
     types::Revision,
 };
-use limits::ObservedLimits;
+use follow::Follower;
 use node::{Error, Freshness};
 use source_client::{Link, SourceClient};
 use state_machine::{Rejection, View};
-use store::{auth, migration::Rejection as StandbyError};
+use store::migration::Rejection as StandbyError;
 
 type Result<T, E = MigrationError> = std::result::Result<T, E>;
 
@@ -80,48 +83,6 @@ impl Drop for ClockGuard<'_> {
     }
 }
 
-/// Sync state observed by this leader; not replicated.
-#[derive(Clone, Default)]
-pub(super) struct Progress {
-    pub(super) error: String,
-    /// The source's revision at recent polls, oldest first.
-    pub(super) polls: VecDeque<(Instant, i64)>,
-    /// The last revision verified as equal, and when, in Unix seconds.
-    pub(super) compared: (i64, i64),
-    /// Progress of the current snapshot copy.
-    pub(super) received_bytes: u64,
-    pub(super) copied_bytes: u64,
-    /// Snapshots copied since the standby was last caught up.
-    pub(super) copies: u32,
-    /// The last local revision synced to the source; `None` while uncertain.
-    pub(super) synced: Option<i64>,
-    /// The last revision confirmed on the source, which need not be compared again.
-    pub(super) confirmed: i64,
-    /// Like `confirmed`, but retained after the source falls out of sync.
-    pub(super) common: i64,
-    /// Message fragments describing changes made directly on the source since cutover; see
-    /// `monitor/late_writes.rs`.
-    pub(super) late_writes: Option<String>,
-    pub(super) late_users: Option<String>,
-    /// Whether the source has been checked for such changes.
-    pub(super) is_checked: bool,
-    pub(super) renewals: RenewalTracker,
-    pub(super) limits: ObservedLimits,
-    /// The compact revision and auth state last pushed to the source.
-    pub(super) pushed_compact: i64,
-    pub(super) pushed_users: Option<auth::table::State>,
-    /// Whether the operator's rebuild binary is running, and its last error.
-    pub(super) is_rebuilding: bool,
-    pub(super) rebuild_error: Option<String>,
-}
-
-impl Progress {
-    /// Returns the source's revision at the latest poll that is at least `age` old.
-    pub(super) fn revision_ago(&self, age: Duration) -> Option<i64> {
-        self.polls.iter().rfind(|(at, _)| at.elapsed() >= age).map(|(_, revision)| *revision)
-    }
-}
-
 impl SyncTask {
     /// Runs until dropped or until the source is disconnected.
     pub(super) async fn run(self) {
@@ -142,12 +103,15 @@ impl SyncTask {
             }
             stage if stage.is_following() => {
                 let _guard = ClockGuard(&self.deps);
-                self.retry_forever(|| self.follow()).await;
+                let follower = Follower { task: self };
+                self.retry_forever(|| follower.follow()).await;
             }
             _ if self.has_prefix() => self.retry_forever(|| self.run_after_prefix_cutover()).await,
             _ => {
-                let sync = self.retry_forever(|| self.reverse_sync());
-                tokio::join!(sync, self.hold_leases(), self.rebuild_loop());
+                let reverse = ReverseSync { task: self };
+                let rebuilder = Rebuilder { task: self };
+                let sync = self.retry_forever(|| reverse.reverse_sync());
+                tokio::join!(sync, self.hold_leases(), rebuilder.rebuild_loop());
             }
         }
     }
@@ -219,9 +183,9 @@ impl SyncTask {
                 warn!(name, reason = text, "source cluster is out of sync");
             }
             progress.error.clone_from(&text);
-            (progress.synced, progress.pushed_compact) = (None, 0);
+            (progress.reverse.synced, progress.reverse.pushed_compact) = (None, 0);
             if !matches!(err, MigrationError::Source(_)) {
-                progress.confirmed = 0;
+                progress.reverse.confirmed = 0;
             }
         });
         if matches!(err, MigrationError::Diverged(_)) && !self.is_diverged() {

@@ -103,7 +103,7 @@ impl SyncTask {
     pub(crate) fn renewals<T: Default>(&self, f: impl FnOnce(&mut RenewalTracker) -> T) -> T {
         let mut result = T::default();
         self.progress.send_if_modified(|progress| {
-            result = f(&mut progress.renewals);
+            result = f(&mut progress.follow.renewals);
             false
         });
         result

@@ -28,11 +28,11 @@ impl SyncTask {
     /// lose, or `None` if provably nothing. Also records the result for the status report.
     pub(crate) async fn assess_loss(&self) -> Option<String> {
         let result = Box::pin(self.find_losses()).await;
-        let prev = self.progress.borrow().late_writes.clone();
+        let prev = self.progress.borrow().late.writes.clone();
         let loss = result.unwrap_or_else(|err| {
             prev.or(Some(format!("it could not be checked for direct writes ({err})")))
         });
-        self.progress.send_modify(|p| (p.late_writes, p.is_checked) = (loss.clone(), true));
+        self.progress.send_modify(|p| (p.late.writes, p.late.is_checked) = (loss.clone(), true));
         loss
     }
 
@@ -54,7 +54,7 @@ impl SyncTask {
         } else if !is_proved {
             Some("its history cannot rule out direct writes".to_owned())
         } else {
-            self.progress.borrow().late_users.clone()
+            self.progress.borrow().late.users.clone()
         })
     }
 
@@ -65,8 +65,11 @@ impl SyncTask {
         link: &Link,
         source_rev: i64,
     ) -> Result<(i64, bool), MigrationError> {
-        let synced =
-            self.records().replayed.max(self.progress.borrow().common).max(self.standby.moved_at);
+        let synced = self
+            .records()
+            .replayed
+            .max(self.progress.borrow().reverse.common)
+            .max(self.standby.moved_at);
         let common = synced.min(source_rev).max(link.compact_rev_above(1).await?.unwrap_or(0));
         let is_proved = source_rev == 1
             || common <= self.head()

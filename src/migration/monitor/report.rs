@@ -20,7 +20,7 @@ impl SyncTask {
     pub(crate) fn conflicts(&self) -> Vec<String> {
         let progress = self.progress.borrow();
         let all =
-            progress.late_writes.iter().filter(|_| self.has_prefix()).chain(&progress.late_users);
+            progress.late.writes.iter().filter(|_| self.has_prefix()).chain(&progress.late.users);
         all.map(|detail| MigrationError::Conflict(detail.clone()).to_string()).collect()
     }
 
@@ -34,9 +34,12 @@ impl SyncTask {
         let (name, keys, follows) = (&standby.name, view.keys(), standby.stage().is_following());
         if !standby.divergence.is_empty() {
             let progress = self.progress.borrow();
-            let loss =
-                progress.late_writes.clone().or((!progress.is_checked).then(|| UNCHECKED.into()));
-            let errors = progress.rebuild_error.iter();
+            let loss = progress
+                .late
+                .writes
+                .clone()
+                .or((!progress.late.is_checked).then(|| UNCHECKED.into()));
+            let errors = progress.rebuild.error.iter();
             let failed = errors.map(|err| format!("--rebuild-source-with has failed: {err}"));
             let diverged = steps::diverged(standby, loss);
             report.hindrances.splice(..0, [diverged].into_iter().chain(failed));
@@ -73,7 +76,7 @@ impl MigrationSupervisor {
         report.standby = self.standby_report(&report);
         if report.standby.is_some() {
             local.copies =
-                self.sync_task(&report.name).map_or(0, |task| task.progress.borrow().copies);
+                self.sync_task(&report.name).map_or(0, |task| task.progress.borrow().copy.attempts);
         } else {
             local.conflict = match standby.stage() {
                 Stage::Watched => {
@@ -119,13 +122,13 @@ impl MigrationSupervisor {
             out.lag = match stage.is_following() {
                 true => rev.max(report.revision) - head,
                 false if task.has_prefix() => 0,
-                false => head - progress.synced.unwrap_or(rev),
+                false => head - progress.reverse.synced.unwrap_or(rev),
             }
             .max(0);
             (out.compared_revision, out.compared_at) = progress.compared;
-            out.received_bytes = progress.received_bytes;
-            out.copied_bytes = progress.copied_bytes;
-            out.is_rebuilding = progress.is_rebuilding;
+            out.received_bytes = progress.copy.received_bytes;
+            out.copied_bytes = progress.copy.copied_bytes;
+            out.is_rebuilding = progress.rebuild.is_running;
             out.trouble.clone_from(&progress.error);
         }
         Some(out)

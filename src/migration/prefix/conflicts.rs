@@ -29,7 +29,7 @@ impl SyncTask {
     pub(super) async fn conflict_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
         loop {
             let (start, puts) = (Instant::now(), self.direct_puts(link, 0).await?);
-            self.progress.send_modify(|p| (p.late_writes, p.is_checked) = (puts, true));
+            self.progress.send_modify(|p| (p.late.writes, p.late.is_checked) = (puts, true));
             pace(start, INTERVAL).await;
         }
     }

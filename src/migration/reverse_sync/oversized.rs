@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::{diverged_at, txns};
-use crate::{error::MigrationError, sync::SyncTask};
+use crate::{error::MigrationError, reverse_sync::ReverseSync};
 use base::{
     proto::{
         etcdserverpb::{
@@ -31,14 +31,14 @@ struct Requests {
     revoked: Option<(i64, Vec<Bytes>)>,
 }
 
-impl SyncTask {
+impl ReverseSync<'_> {
     /// Creates `revision`, which must be the source's next.
     pub(super) async fn sync_oversized(
         &self,
         link: &Link,
         revision: i64,
     ) -> Result<(), MigrationError> {
-        let (view, _) = self.state(Freshness::Linearizable).await?;
+        let (view, _) = self.task.state(Freshness::Linearizable).await?;
         let requests = off_thread(move || Requests::new(&view, revision)).await?;
         if link.head().await?.revision != revision - 1 {
             return Err(MigrationError::Inconclusive);

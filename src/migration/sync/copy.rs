@@ -20,20 +20,25 @@ use storage::off_thread;
 /// Number of 1 MiB parts per proposal batch, and also the read-ahead depth.
 const BATCH_PARTS: usize = 8;
 
-impl SyncTask {
+/// Copies the source's snapshot.
+pub(crate) struct Copier<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
+impl Copier<'_> {
     pub(crate) async fn copy(&self, link: &Link) -> Result<()> {
-        self.deps.quota.check_alarm(1).await?;
-        info!(name = self.standby.name, "copying snapshot of source cluster");
-        self.progress.send_modify(|progress| progress.copied_bytes = 0);
-        let snapshot = Arc::new(self.download(link).await?);
-        self.verify_snapshot(link, &snapshot).await?;
-        let (view, standby) = self.state(Freshness::Linearizable).await?;
+        self.task.deps.quota.check_alarm(1).await?;
+        info!(name = self.task.standby.name, "copying snapshot of source cluster");
+        self.task.progress.send_modify(|progress| progress.copy.copied_bytes = 0);
+        let snapshot = Arc::new(self.task.download(link).await?);
+        self.task.verify_snapshot(link, &snapshot).await?;
+        let (view, standby) = self.task.state(Freshness::Linearizable).await?;
         let (head, prev) = (view.keys().revision(), standby.copy.unwrap_or_default());
         if snapshot.compact_rev < prev.floor {
             return Err(MigrationError::OldSnapshot);
         }
         let complete = Revision::from_wire(prev.complete).map_or(head, |rev| rev.max(head));
-        let attempt = self.deps.raft.applied().index().max(prev.attempt) + 1;
+        let attempt = self.task.deps.raft.applied().index().max(prev.attempt) + 1;
         let (tx, parts) = mpsc::channel(BATCH_PARTS);
         let file = snapshot.clone();
         let reader = tokio::task::spawn_blocking(move || {
@@ -49,23 +54,17 @@ impl SyncTask {
         let meta =
             off_thread(move || Ok::<_, MigrationError>((snapshot.leases()?, users_of(&snapshot)?)));
         let (leases, users) = meta.await?;
-        self.mirror_leases(leases, Vec::new()).await?;
-        self.mirror(Change::End(CopyEnd { attempt, parts, revision, users: Some(users) })).await?;
-        self.progress.send_modify(|progress| {
-            (progress.received_bytes, progress.copied_bytes) = (0, 0);
-            progress.copies += 1;
-            progress.limits.is_scanned = false;
+        self.task.mirror_leases(leases, Vec::new()).await?;
+        self.task
+            .mirror(Change::End(CopyEnd { attempt, parts, revision, users: Some(users) }))
+            .await?;
+        self.task.progress.send_modify(|progress| {
+            (progress.copy.received_bytes, progress.copy.copied_bytes) = (0, 0);
+            progress.copy.attempts += 1;
+            progress.follow.limits.is_scanned = false;
         });
-        info!(name = self.standby.name, revision, "copied snapshot of source cluster");
+        info!(name = self.task.standby.name, revision, "copied snapshot of source cluster");
         Ok(())
-    }
-
-    pub(crate) async fn download(&self, link: &Link) -> Result<SourceSnapshot> {
-        let dir = self.deps.dir.as_deref().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
-        let report = |bytes| self.progress.send_modify(|progress| progress.received_bytes = bytes);
-        let file = link.snapshot(dir, report).await??;
-        let prefix = self.standby.prefix.clone();
-        Ok(off_thread(move || SourceSnapshot::open(file, prefix)).await?)
     }
 
     /// Proposes all parts and returns their count.
@@ -74,13 +73,24 @@ impl SyncTask {
         while parts.recv_many(&mut batch, BATCH_PARTS).await > 0 {
             let bytes: usize = batch.iter().map(Message::encoded_len).sum();
             count += batch.len() as u64;
-            self.mirror_in_order(batch.drain(..).map(Change::Part).collect()).await?;
-            self.progress.send_modify(|progress| progress.copied_bytes += bytes as u64);
+            self.task.mirror_in_order(batch.drain(..).map(Change::Part).collect()).await?;
+            self.task.progress.send_modify(|progress| progress.copy.copied_bytes += bytes as u64);
             if is_interrupted() {
                 std::future::pending::<()>().await;
             }
         }
         Ok(count)
+    }
+}
+
+impl SyncTask {
+    pub(crate) async fn download(&self, link: &Link) -> Result<SourceSnapshot> {
+        let dir = self.deps.dir.as_deref().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
+        let report =
+            |bytes| self.progress.send_modify(|progress| progress.copy.received_bytes = bytes);
+        let file = link.snapshot(dir, report).await??;
+        let prefix = self.standby.prefix.clone();
+        Ok(off_thread(move || SourceSnapshot::open(file, prefix)).await?)
     }
 }
 

@@ -11,6 +11,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
+use super::copy::Copier;
 use super::{Result, SyncTask, leases, pace};
 use crate::error::MigrationError;
 use base::{
@@ -53,10 +54,15 @@ struct RevisionAssembler {
     partial: Option<MirroredRevision>,
 }
 
-impl SyncTask {
+/// Replicates the source's revisions until the cutover.
+pub(crate) struct Follower<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
+impl Follower<'_> {
     pub(crate) async fn follow(&self) -> Result<Infallible> {
-        let (view, standby) = self.state(Freshness::Linearizable).await?;
-        let link = self.source.link_preferring(standby.cluster_id).await?;
+        let (view, standby) = self.task.state(Freshness::Linearizable).await?;
+        let link = self.task.source.link_preferring(standby.cluster_id).await?;
         let (local_rev, header) = (view.keys().revision().get(), link.head().await?);
         drop(view);
         if header.revision < local_rev {
@@ -67,38 +73,38 @@ impl SyncTask {
         }
         if !link.is_verified() {
             if header.revision > local_rev {
-                self.deps.raft.clock().suspend(true);
+                self.task.deps.raft.clock().suspend(true);
             }
-            Box::pin(self.verify_followed(&link, &header, &standby, local_rev)).await?;
+            Box::pin(self.task.verify_followed(&link, &header, &standby, local_rev)).await?;
         }
-        self.reach_term(&header).await?;
+        self.task.reach_term(&header).await?;
         let mut needs_copy =
             standby.stage() == Stage::Copying || standby.copy.is_some() || !link.is_verified();
         loop {
             if needs_copy {
-                self.deps.raft.clock().suspend(true);
-                Box::pin(self.copy(&link)).await?;
+                self.task.deps.raft.clock().suspend(true);
+                Box::pin(Copier { task: self.task }.copy(&link)).await?;
             }
             let Err(err) = tokio::select! {
                 result = self.tail(&link) => result,
                 result = self.poll_loop(&link) => result,
                 result = self.pull_loop(&link) => result,
-                result = self.compare_loop(&link) => result,
-                result = self.position_loop(&link) => result,
-                result = self.scan_limits() => result,
+                result = self.task.compare_loop(&link) => result,
+                result = self.task.position_loop(&link) => result,
+                result = self.task.scan_limits() => result,
             };
             needs_copy = matches!(err, MigrationError::Gap);
             if !needs_copy {
                 return Err(err);
             }
-            if self.progress.borrow().copies >= COPIES_MAX {
+            if self.task.progress.borrow().copy.attempts >= COPIES_MAX {
                 sleep(COPY_RETRY).await;
             }
         }
     }
 
     async fn tail(&self, link: &Link) -> Result<Infallible> {
-        let mut last = self.head();
+        let mut last = self.task.head();
         let mut events = link.watch(source_client::watch_all(last + 1)).await?;
         let mut revisions = RevisionAssembler::default();
         loop {
@@ -108,20 +114,20 @@ impl SyncTask {
             if complete.first().is_some_and(|first| first.revision > last + 1) {
                 return Err(MigrationError::Gap);
             }
-            if self.has_prefix() {
-                retain_prefix(&mut complete, &self.standby.prefix, &mut last);
+            if self.task.has_prefix() {
+                retain_prefix(&mut complete, &self.task.standby.prefix, &mut last);
             }
             last = complete.last().map_or(last, |newest| newest.revision);
-            self.observe_limits(&complete);
+            self.task.observe_limits(&complete);
             let deleted = complete.iter().flat_map(|rev| &rev.changes).filter(|kv| kv.version == 0);
             let deleted = deleted.map(|kv| kv.key.clone()).collect();
-            self.fence_in_doubt(link, &deleted, last).await?;
+            self.task.fence_in_doubt(link, &deleted, last).await?;
             let fitting = complete.iter().take_while(|revision| fits_command(revision)).count();
             let has_gap = complete.drain(fitting..).next().is_some();
             self.add_leases(link, &mut complete).await?;
             let mut changes = complete.into_iter().map(Change::Revision).peekable();
             while changes.peek().is_some() {
-                self.mirror_in_order(changes.by_ref().take(BATCH_REVISIONS).collect()).await?;
+                self.task.mirror_in_order(changes.by_ref().take(BATCH_REVISIONS).collect()).await?;
             }
             if has_gap {
                 return Err(MigrationError::Gap);
@@ -139,7 +145,7 @@ impl SyncTask {
         if ids.is_empty() {
             return Ok(());
         }
-        let (view, _) = self.state(Freshness::Any).await?;
+        let (view, _) = self.task.state(Freshness::Any).await?;
         let (mut ttls, mut unknown) = (HashMap::new(), Vec::new());
         for id in ids {
             match view.lease(id)? {
@@ -168,34 +174,48 @@ impl SyncTask {
             link.check_usable()?;
             let (at, header) = (Instant::now(), link.head().await?);
             let revision = header.revision;
-            self.record_poll(at, revision);
-            self.reach_term(&header).await?;
-            let compact = self.state(Freshness::Any).await?.0.keys().compact_rev();
-            let compact = compact.map_or(0, Revision::get).max(self.records().fence_floor).max(1);
+            self.task.record_poll(at, revision);
+            self.task.reach_term(&header).await?;
+            let compact = self.task.state(Freshness::Any).await?.0.keys().compact_rev();
+            let compact =
+                compact.map_or(0, Revision::get).max(self.task.records().fence_floor).max(1);
             let compact = link.compact_rev_above(compact).await?;
-            if let Some(compact) = compact.filter(|compact| *compact <= self.head()) {
-                self.mirror(Change::Floor(compact)).await?;
+            if let Some(compact) = compact.filter(|compact| *compact <= self.task.head()) {
+                self.task.mirror(Change::Floor(compact)).await?;
             }
-            let before = self.head();
+            let before = self.task.head();
             if before >= revision {
-                self.deps.raft.clock().suspend(false);
+                self.task.deps.raft.clock().suspend(false);
             }
             sleep(POLL_INTERVAL).await;
             // The watch may have skipped a deletion at the compact revision, with no later revision
             // to reveal the gap.
             if compact == Some(before + 1)
-                && self.wait_revision(before + 1, POLL_INTERVAL * 10).await.is_err()
+                && self.task.wait_revision(before + 1, POLL_INTERVAL * 10).await.is_err()
             {
                 return Err(MigrationError::Gap);
             }
-            self.deps.raft.clock().suspend(self.head() < revision);
-            if self.head() >= revision {
-                self.clear_error();
-                self.progress.send_modify(|progress| progress.copies = 0);
+            self.task.deps.raft.clock().suspend(self.task.head() < revision);
+            if self.task.head() >= revision {
+                self.task.clear_error();
+                self.task.progress.send_modify(|progress| progress.copy.attempts = 0);
             }
         }
     }
 
+    async fn pull_loop(&self, link: &Link) -> Result<Infallible> {
+        self.task.reset_ttls().await?;
+        loop {
+            // Excluded from pacing, since it is slow only when it downloads a snapshot.
+            self.task.pull_users(link).await?;
+            let start = Instant::now();
+            self.task.pull_leases(link).await?;
+            pace(start, POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl SyncTask {
     pub(crate) fn record_poll(&self, at: Instant, revision: i64) {
         self.progress.send_modify(|progress| {
             progress.polls.push_back((at, revision));
@@ -203,17 +223,6 @@ impl SyncTask {
                 progress.polls.pop_front();
             }
         });
-    }
-
-    async fn pull_loop(&self, link: &Link) -> Result<Infallible> {
-        self.reset_ttls().await?;
-        loop {
-            // Excluded from pacing, since it is slow only when it downloads a snapshot.
-            self.pull_users(link).await?;
-            let start = Instant::now();
-            self.pull_leases(link).await?;
-            pace(start, POLL_INTERVAL).await;
-        }
     }
 }
 

@@ -91,7 +91,8 @@ impl SyncTask {
         if verdict == Verdict::Unknown {
             return Err(MigrationError::Inconclusive);
         }
-        self.progress.send_modify(|p| (p.common, p.pushed_users) = (header.revision, None));
+        self.progress
+            .send_modify(|p| (p.reverse.common, p.reverse.pushed_users) = (header.revision, None));
         if has_new_log || is_suspect {
             self.update_records(|records| records.users = None).await?;
         }

@@ -246,7 +246,7 @@ impl SyncTask {
             .filter_map(|(resp, is_renewed)| LeaseId::from_wire(resp.id).filter(|_| is_renewed));
         let renewals: Vec<_> = renewed.map(|id| self.deps.router.keep_alive(id)).collect();
         let _ = timeout(HOLD_INTERVAL, join_all(renewals)).await;
-        if self.progress.borrow().synced.is_some() {
+        if self.progress.borrow().reverse.synced.is_some() {
             self.push_leases(&link, remote).await?;
         }
         Ok(())

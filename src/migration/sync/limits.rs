@@ -46,7 +46,7 @@ fn is_large(kv: &KeyValue, bytes_max: usize) -> bool {
 impl SyncTask {
     /// Scans all current values once per snapshot copy. Returns only on error.
     pub(crate) async fn scan_limits(&self) -> Result<Infallible> {
-        if !self.progress.borrow().limits.is_scanned {
+        if !self.progress.borrow().follow.limits.is_scanned {
             let view = self.state(Freshness::Any).await?.0;
             let bytes_max = self.deps.settings.max_request_bytes;
             let _guard = view.keys().snapshot().cancel_on_drop();
@@ -62,8 +62,8 @@ impl SyncTask {
             });
             let large = scan.await?;
             self.progress.send_modify(|progress| {
-                progress.limits.large.extend(large);
-                progress.limits.is_scanned = true;
+                progress.follow.limits.large.extend(large);
+                progress.follow.limits.is_scanned = true;
             });
         }
         std::future::pending().await
@@ -71,7 +71,7 @@ impl SyncTask {
 
     pub(crate) fn observe_limits(&self, revisions: &[MirroredRevision]) {
         self.progress.send_if_modified(|progress| {
-            let limits = &mut progress.limits;
+            let limits = &mut progress.follow.limits;
             for MirroredRevision { changes, .. } in revisions {
                 changes.iter().for_each(|kv| limits.add(kv, self.deps.settings.max_request_bytes));
                 limits.puts = limits.puts.max(changes.iter().filter(|kv| kv.version > 0).count());
@@ -83,7 +83,7 @@ impl SyncTask {
     /// Rejects a cutover if any value is too large to update locally.
     pub(crate) async fn check_value_sizes(&self) -> Result<()> {
         let mut progress = self.progress.subscribe();
-        let scanned = async { progress.wait_for(|p| p.limits.is_scanned).await.is_ok() };
+        let scanned = async { progress.wait_for(|p| p.follow.limits.is_scanned).await.is_ok() };
         timeout(SCAN_WAIT, scanned).await.map_err(|_| self.lag_error("this standby", SCAN_WAIT))?;
         let view = self.state(Freshness::Any).await?.0;
         self.large_values(view.keys())?.map_or(Ok(()), |msg| Err(MigrationError::Blocked(msg)))
@@ -91,7 +91,7 @@ impl SyncTask {
 
     /// Returns a message listing the keys whose current values are too large, if any.
     pub(crate) fn large_values(&self, view: &mvcc::View) -> Result<Option<String>, mvcc::Error> {
-        let (suspects, mut keys) = (self.progress.borrow().limits.large.clone(), Vec::new());
+        let (suspects, mut keys) = (self.progress.borrow().follow.limits.large.clone(), Vec::new());
         let bytes_max = self.deps.settings.max_request_bytes;
         for key in suspects.into_iter().take(LISTED_KEYS_MAX + 1) {
             let current = view.prev_kv(&key, view.revision().next())?;
@@ -107,7 +107,7 @@ impl SyncTask {
     /// allow more puts.
     pub(crate) fn limits_warning(&self) -> Option<String> {
         let (ObservedLimits { is_scanned, puts, .. }, max) =
-            (&self.progress.borrow().limits, self.deps.settings.max_txn_ops);
+            (&self.progress.borrow().follow.limits, self.deps.settings.max_txn_ops);
         match is_scanned {
             false => Some("value sizes have not been checked yet".to_owned()),
             true => (*puts > max).then(|| {

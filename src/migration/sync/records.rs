@@ -48,8 +48,10 @@ impl SyncTask {
         let index = link.call(StatusRequest {}).await?.raft_applied_index;
         let head = link.head().await?;
         let surplus = index.cast_signed().saturating_sub(head.revision);
-        let (position, synced) =
-            (SourcePosition { term: head.raft_term, surplus }, self.progress.borrow().common);
+        let (position, synced) = (
+            SourcePosition { term: head.raft_term, surplus },
+            self.progress.borrow().reverse.common,
+        );
         self.update_records(|r| (r.position, r.replayed) = (Some(position), synced)).await
     }
 

@@ -64,14 +64,14 @@ impl SyncTask {
 
     pub(crate) async fn copy_users(&self, link: &Link) -> Result<()> {
         let snapshot = self.download(link).await?;
-        self.progress.send_modify(|progress| progress.received_bytes = 0);
+        self.progress.send_modify(|progress| progress.copy.received_bytes = 0);
         let users = off_thread(move || users_of(&snapshot)).await?;
         Ok(self.mirror(Change::Users(users)).await?)
     }
 
     /// Returns whether the auth state `local` has been pushed to the source.
     pub(crate) fn is_auth_pushed(&self, local: auth::table::State) -> bool {
-        self.progress.borrow().pushed_users == Some(local)
+        self.progress.borrow().reverse.pushed_users == Some(local)
     }
 
     /// Pushes the local users and roles unless the source's auth revision shows that it has them.
@@ -96,7 +96,7 @@ impl SyncTask {
                 Box::pin(self.push_changes(link, [local, remote], (users, roles), force)).await?;
             }
         }
-        self.progress.send_modify(|p| (p.pushed_users, p.late_users) = (Some(local), None));
+        self.progress.send_modify(|p| (p.reverse.pushed_users, p.late.users) = (Some(local), None));
         Ok(())
     }
 
@@ -114,7 +114,7 @@ impl SyncTask {
         if !force && pushed.is_some_and(|pushed| current.source > pushed.source) {
             let msg =
                 format!("users or roles were changed at {} after the cutover", self.standby.name);
-            self.progress.send_modify(|progress| progress.late_users = Some(msg.clone()));
+            self.progress.send_modify(|progress| progress.late.users = Some(msg.clone()));
             return Err(MigrationError::Conflict(msg));
         }
         let is_changed =
