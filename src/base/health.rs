@@ -50,8 +50,7 @@ pub struct EndpointFailure {
     /// The member that advertises the endpoint, if it was taken from the membership list.
     pub member: Option<u64>,
     pub error: String,
-    /// The process runs without being a member, and `error` is its reason.
-    pub is_waiting: bool,
+    pub cause: crate::proto::diagnosis::FailureCause,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

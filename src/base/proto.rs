@@ -7,12 +7,15 @@ mod codec;
 mod condition;
 mod coverage;
 mod encryption_state;
+mod etcd_error;
+mod failure_cause;
 pub mod mark;
 mod migration;
 mod role;
 mod shared_event;
 
 pub use codec::Codec;
+pub use etcd_error::EtcdError;
 pub use shared_event::SharedEvent;
 
 /// The descriptors of the client API: an encoded `google.protobuf.FileDescriptorSet`.
@@ -124,8 +127,9 @@ pub mod care {
 /// The diagnosis service, re-exported from the `orrery` package.
 pub mod diagnosis {
     pub use super::command::{
-        DiagnoseRequest, DiagnoseResponse, Exposure, GrowthForecast, ListedMember, MemberReport,
-        PeerLink, PrefixQuotaUse, diagnose_request::Depth, diagnosis_client, diagnosis_server,
+        DiagnoseRequest, DiagnoseResponse, Exposure, FailureCause, GrowthForecast, ListedMember,
+        MemberReport, PeerLink, PrefixQuotaUse, diagnose_request::Depth, diagnosis_client,
+        diagnosis_server,
     };
 }
 

@@ -12,6 +12,7 @@ use http::{HeaderValue, Request, Response};
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{BoxError, Service, ServiceExt};
 
+use base::proto::EtcdError;
 use base::{
     sync::watch,
     tool::{
@@ -19,7 +20,6 @@ use base::{
         failure::{Failure, failed},
     },
 };
-use source_client::REAUTH_ERRORS;
 
 /// Buffers each request so that it can be retried, and therefore does not support streaming
 /// requests.
@@ -68,7 +68,7 @@ impl Session {
         let response = self.send(request.clone()).await?;
         // Safe to retry: a request rejected for its token had no effect.
         let is_stale = Status::from_header_map(response.headers())
-            .is_some_and(|status| REAUTH_ERRORS.iter().any(|err| status.message().ends_with(err)));
+            .is_some_and(|status| EtcdError::of(&status).is_some_and(EtcdError::needs_login));
         if !is_stale || self.login.is_none() {
             return Ok(response);
         }

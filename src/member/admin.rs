@@ -74,7 +74,11 @@ impl AdminRpcHandler {
         let resp = match (self.admin(), req.query) {
             (Some(admin), Some(query)) => admin.handle(from, query).await,
             (None, _) => Err(Error::Stopped),
-            (_, None) => Err(Error::Refused(AdminRpcError::Unsupported.to_string())),
+            (_, None) => Ok(AdminPeerReply {
+                error: AdminRpcError::Unsupported.to_string(),
+                is_unsupported: true,
+                ..Default::default()
+            }),
         };
         resp.unwrap_or_else(|err| AdminPeerReply { error: err.to_string(), ..Default::default() })
     }

@@ -63,7 +63,7 @@ pub(crate) struct AdminContext {
 /// The reason an admin RPC to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AdminRpcError {
-    /// Peers match on this message, so it must not change.
+    /// Releases up to 0.2.0 send and match only this message, so it must not change.
     #[error("its release does not know this")]
     Unsupported,
     #[error("no response")]
@@ -127,7 +127,9 @@ impl AdminContext {
         }
         let req = Box::new(AdminPeerRequest { query: Some(query) });
         match request::call(raft.peers(), member, req, timeout).await {
+            Ok(resp) if resp.is_unsupported => Err(AdminRpcError::Unsupported),
             Ok(resp) if resp.error.is_empty() => Ok(*resp),
+            // From a release up to 0.2.0.
             Ok(resp) if resp.error.ends_with(&AdminRpcError::Unsupported.to_string()) => {
                 Err(AdminRpcError::Unsupported)
             }

@@ -48,9 +48,9 @@ impl Raft {
     }
 
     /// Returns why the last dial to the peer failed, if it did.
-    pub fn dial_error(&self, id: MemberId) -> Option<String> {
+    pub fn dial_error(&self, id: MemberId) -> Option<crate::PeerError> {
         match self.0.peers.link(id)?.borrow().clone() {
-            LinkState::Down { error, .. } => Some(error.to_string()),
+            LinkState::Down { error, .. } => Some(error),
             LinkState::Dialling | LinkState::Up { .. } => None,
         }
     }

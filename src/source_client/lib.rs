@@ -16,8 +16,9 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{sync::Mutex, time::Instant};
 
 pub use calls::{ResponseStream, SourceWatch, UnaryRpc, WATCH, watch_all};
-pub use link::{Link, MIGRATION_USER, REAUTH_ERRORS};
+pub use link::{Link, MIGRATION_USER};
 
+use base::proto::EtcdError;
 use base::proto::connect;
 
 /// Time for which a failed endpoint search is cached.
@@ -49,22 +50,27 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether the source rejected the request with a message containing `text`.
-    pub fn has_message(&self, text: &str) -> bool {
-        matches!(self, Error::Rejected { message, .. } if message.contains(text))
+    /// Returns whether the source rejected the request with `error`.
+    pub fn is(&self, error: EtcdError) -> bool {
+        self.rejection() == Some(error)
+    }
+
+    fn rejection(&self) -> Option<EtcdError> {
+        let Error::Rejected { message, .. } = self else { return None };
+        EtcdError::parse(message)
     }
 
     pub fn is_compacted(&self) -> bool {
-        self.has_message("required revision has been compacted")
+        self.is(EtcdError::Compacted)
     }
 
     pub fn is_lease_not_found(&self) -> bool {
-        self.has_message("lease not found")
+        self.is(EtcdError::LeaseNotFound)
     }
 
     /// Returns whether the request exceeded the source's `--max-request-bytes` or `--max-txn-ops`.
     pub fn exceeds_limits(&self) -> bool {
-        self.has_message("too many operations") || self.has_message("large")
+        self.is(EtcdError::TooManyOperations) || self.is(EtcdError::TooLarge)
     }
 
     /// Returns whether the source is too old to support the RPC.

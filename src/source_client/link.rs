@@ -27,6 +27,7 @@ use super::{
     calls::{UnaryRpc, minimal_read},
     dial::{ConnectError, Dialer},
 };
+use base::proto::EtcdError;
 use base::{
     network::{Address, PeerUrl},
     proto::{Codec, connect, etcdserverpb::AuthenticateRequest},
@@ -47,10 +48,6 @@ const WINDOW_BYTES: u32 = 16 << 20;
 /// The HTTP/2 maximum. h2 closes a connection if its unread small frames, counted at up to 256
 /// bytes each, exceed half of this window, and the source sends one frame per watch event.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
-
-/// etcd's errors that require the client to authenticate again.
-pub const REAUTH_ERRORS: [&str; 3] =
-    ["invalid auth token", "user name is empty", "revision of auth store is old"];
 
 /// The user that the leader creates on the source when the configured login would stop working.
 pub const MIGRATION_USER: &str = "orrery-connection";
@@ -196,7 +193,7 @@ impl Link {
         let reason = match link.call_timeout(minimal_read(), PROBE_TIMEOUT).await {
             Err(Error::NoResponse(reason)) => dialer.diagnose(url).await.unwrap_or(reason),
             // A user with limited read permission can still query member status.
-            Err(error) if !error.has_message("permission denied") => error.to_string(),
+            Err(error) if !error.is(EtcdError::PermissionDenied) => error.to_string(),
             Err(_) => return Ok(link),
             Ok(resp) => {
                 link.0.cluster_id.get_or_init(|| resp.header.unwrap_or_default().cluster_id);
@@ -218,11 +215,11 @@ impl Link {
         let call = async {
             let token = self.token().await;
             let first = self.send(request.clone(), token.clone()).await;
-            let needs_login = |err: &Error| REAUTH_ERRORS.iter().any(|text| err.has_message(text));
+            let needs_login = |err: &Error| err.rejection().is_some_and(EtcdError::needs_login);
             // Without a token, etcd authenticates by certificate. The fallback user may lose its
             // permissions.
             let is_denied = |error: &Error| {
-                error.has_message("permission denied") || error.has_message("user name not found")
+                error.is(EtcdError::PermissionDenied) || error.is(EtcdError::UserNotFound)
             };
             match (&first, &self.0.login.request) {
                 (Err(err), Some(login))
@@ -231,7 +228,7 @@ impl Link {
                 {
                     self.send(request, self.log_in(login, token).await?).await
                 }
-                (Err(error), None) if error.has_message("user name is empty") => {
+                (Err(error), None) if error.is(EtcdError::UserEmpty) => {
                     let reason = "source requires authentication; set --source-user";
                     Err(Error::Invalid(reason.to_owned()))
                 }
@@ -308,14 +305,14 @@ impl Link {
         let mut token = self.0.token.lock().await;
         if *token == rejected {
             let resp = match (self.send(login.clone(), None).await, &self.0.login.fallback) {
-                (Err(error), Some(other)) if error.has_message("authentication failed") => {
+                (Err(error), Some(other)) if error.is(EtcdError::AuthFailed) => {
                     self.send(other.clone(), None).await
                 }
                 (resp, _) => resp,
             };
             *token = match resp {
                 Ok(resp) => resp.token.parse().ok(),
-                Err(error) if error.has_message("authentication is not enabled") => None,
+                Err(error) if error.is(EtcdError::AuthNotEnabled) => None,
                 Err(error) => return Err(error),
             };
         }

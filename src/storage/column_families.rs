@@ -13,7 +13,11 @@ use std::path::Path;
 
 use rocksdb::{ColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, Options, ReadOptions};
 
-use super::{Error, engine::engine_error, tables::Table};
+use super::{
+    Error,
+    engine::{engine_error, open_error},
+    tables::Table,
+};
 
 /// Name prefix of the revisions family. Its start key follows in hex.
 const NAME_PREFIX: &str = "revisions-from-";
@@ -60,8 +64,7 @@ impl Format {
 impl Families {
     /// Reads the families of an existing database.
     pub(super) fn list(options: &Options, path: &Path) -> Result<Families, Error> {
-        let fail = |reason: String| Error::Files { path: path.into(), reason };
-        let names = DB::list_cf(options, path).map_err(|error| fail(error.to_string()))?;
+        let names = DB::list_cf(options, path).map_err(|error| open_error(path, &error))?;
         // RocksDB itself fails to open if an unknown family is omitted here.
         Ok(Families(names.into_iter().find_map(RevisionsCf::parse)))
     }

@@ -10,7 +10,10 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use super::{Error, Format, engine::files_error};
+use super::{
+    Error, Format,
+    engine::{corrupt_files, files_error},
+};
 use base::{
     encryption::Keyring,
     fs::{AtomicFile, IfExists},
@@ -53,7 +56,10 @@ impl Directory {
         let dir = Directory { path: path.into(), is_encrypted: Mutex::new(is_marked), _lock: lock };
         match (is_marked, keys.is_empty()) {
             // RocksDB would report the files as corrupt.
-            (true, true) => Err(files_error(path, &"is encrypted, and no data key is loaded")),
+            (true, true) => Err(Error::Files {
+                path: path.into(),
+                reason: "is encrypted, and no data key is loaded".into(),
+            }),
             (false, false) => dir.set_encrypted(true).map(|()| dir),
             (true, false) | (false, true) => Ok(dir),
         }
@@ -76,6 +82,9 @@ impl Directory {
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Err(corrupt_files(&path, error));
+            }
             Err(error) => return Err(files_error(&path, &error)),
         };
         let line = text.trim_end().trim_end_matches(ENCRYPTED_TAG);
@@ -83,7 +92,9 @@ impl Directory {
         let number = name.strip_prefix(PREFIX).and_then(|number| number.parse().ok());
         let reason = match (number, format.parse().ok().and_then(Format::from_number)) {
             (Some(number), Some(format)) => return Ok(Some((number, format))),
-            (None, _) => format!("names no generation: {text:?}"),
+            (None, _) => {
+                return Err(corrupt_files(&path, format!("names no generation: {text:?}")));
+            }
             (Some(_), None) => format!(
                 "store has format {format}; this release supports formats 1 to {}",
                 Format::NEWEST as u64

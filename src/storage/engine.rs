@@ -125,10 +125,8 @@ impl Engine {
     fn check_never_used(&self, dir: &Directory) -> Result<(), Error> {
         for number in dir.generations()? {
             let path = dir.generation(number);
-            let err = Error::Files {
-                path: path.clone(),
-                reason: "holds state, but the file CURRENT that should name it is missing".into(),
-            };
+            let reason = "holds state, but the file CURRENT that should name it is missing";
+            let err = corrupt_files(&path, reason);
             if number != 1 {
                 return Err(err);
             }
@@ -165,7 +163,7 @@ impl Engine {
         let families = Families::for_new(self.format);
         let db =
             DB::open_cf_descriptors(&options, dir, self.tuning.descriptors(&families, self.format));
-        let db = db.map_err(|error| files_error(dir, &error))?;
+        let db = db.map_err(|error| open_error(dir, &error))?;
         let generation =
             Generation::new(db, families, path, number, self.backlog_task.clone()).init()?;
         generation.write_format()?;
@@ -176,7 +174,7 @@ impl Engine {
         let families = Families::list(options, &path)?;
         let cfs = self.tuning.descriptors(&families, self.format);
         let db = DB::open_cf_descriptors(options, &path, cfs);
-        let db = db.map_err(|error| files_error(&path, &error))?;
+        let db = db.map_err(|error| open_error(&path, &error))?;
         let generation =
             Generation::new(db, families, Some(path), number, self.backlog_task.clone());
         generation.check_format()?;
@@ -196,7 +194,7 @@ impl Engine {
         let families = Families::list(options, &path)?;
         let cfs = self.tuning.descriptors(&families, self.format);
         let db = DB::open_cf_descriptors_read_only(options, &path, cfs, false);
-        let db = db.map_err(|error| files_error(&path, &error))?;
+        let db = db.map_err(|error| open_error(&path, &error))?;
         Ok(Generation::new(db, families, Some(path), number, self.backlog_task.clone()))
     }
 
@@ -250,9 +248,33 @@ pub(super) fn engine_error(error: rocksdb::Error) -> Error {
     if error.kind() == rocksdb::ErrorKind::Corruption {
         verify::flag_corruption();
     }
-    Error::Engine(error.to_string())
+    match is_corrupt_or_missing(&error) {
+        true => Error::CorruptFiles(error.to_string()),
+        false => Error::Engine(error.to_string()),
+    }
 }
 
-pub(super) fn files_error(path: &Path, error: &impl ToString) -> Error {
-    Error::Files { path: path.into(), reason: error.to_string() }
+/// Converts the failure to open the database at `path`.
+pub(super) fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
+    match is_corrupt_or_missing(error) {
+        true => corrupt_files(path, error),
+        false => Error::Files { path: path.into(), reason: error.to_string() },
+    }
+}
+
+pub(super) fn files_error(path: &Path, error: &std::io::Error) -> Error {
+    match error.kind() {
+        std::io::ErrorKind::NotFound => corrupt_files(path, error),
+        _ => Error::Files { path: path.into(), reason: error.to_string() },
+    }
+}
+
+pub(super) fn corrupt_files(path: &Path, reason: impl std::fmt::Display) -> Error {
+    Error::CorruptFiles(format!("{}: {reason}", path.display()))
+}
+
+fn is_corrupt_or_missing(error: &rocksdb::Error) -> bool {
+    // RocksDB's C API returns a status as `code: subcode: details`, and `kind` omits the subcode.
+    const PATH_NOT_FOUND: &str = "IO error: No such file or directory";
+    error.kind() == rocksdb::ErrorKind::Corruption || error.as_ref().starts_with(PATH_NOT_FOUND)
 }

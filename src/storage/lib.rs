@@ -102,6 +102,9 @@ pub enum Error {
     Corrupt { table: &'static str, reason: String },
     #[error("{path}: {reason}")]
     Files { path: PathBuf, reason: String },
+    /// Files of the store are corrupt or missing. A member may quarantine its data for this.
+    #[error("{0}")]
+    CorruptFiles(String),
     /// The received data does not match the announced snapshot. The store is unchanged.
     #[error("snapshot rejected: {0}")]
     Import(&'static str),
@@ -177,7 +180,8 @@ impl Storage {
     /// Opens the store in the newest format, creating it if needed.
     ///
     /// # Errors
-    /// Fails with [`Error::Files`] if the directory is inconsistent or has a newer format.
+    /// Fails with [`Error::CorruptFiles`] if the directory is inconsistent, and with
+    /// [`Error::Files`] if it cannot be used or has a newer format.
     pub fn open(location: Location<'_>) -> Result<Storage, Error> {
         Storage::open_as(location, Format::NEWEST)
     }
@@ -211,7 +215,7 @@ impl Storage {
     /// `can_replay` must return whether all entries after the given one are available elsewhere.
     ///
     /// # Errors
-    /// Fails with [`Error::Files`], and changes nothing, if there is no such state or `can_replay`
+    /// Fails, and changes nothing, if there is no such state or `can_replay`
     /// returns false.
     pub fn open_partial(
         location: Location<'_>,

@@ -166,7 +166,7 @@ fn partial_copy_opens_at_last_complete_state() {
     });
     let before = crash_image(copy.path());
     let err = Storage::open(Location::Directory(copy.path())).err().unwrap();
-    assert!(matches!(err, Error::Files { .. }), "{err}");
+    assert!(matches!(err, Error::CorruptFiles(_)), "{err}");
 
     let mut last_applied = None;
     let result =
@@ -325,14 +325,14 @@ fn rejects_invalid_import_and_cleans_up() {
 fn rejects_invalid_or_unsupported_store() {
     let dir = TempDir::new().unwrap();
     fs::write(dir.path().join("CURRENT"), "something else").unwrap();
-    assert!(matches!(Storage::open(Location::Directory(dir.path())), Err(Error::Files { .. })));
+    assert!(matches!(Storage::open(Location::Directory(dir.path())), Err(Error::CorruptFiles(_))));
 
     let dir = TempDir::new().unwrap();
     let storage = open(dir.path());
     fill(&storage, 1, 1, "kept");
     drop(storage);
     fs::remove_file(dir.path().join("CURRENT")).unwrap();
-    assert!(matches!(Storage::open(Location::Directory(dir.path())), Err(Error::Files { .. })));
+    assert!(matches!(Storage::open(Location::Directory(dir.path())), Err(Error::CorruptFiles(_))));
 
     let dir = TempDir::new().unwrap();
     let storage = open(dir.path());

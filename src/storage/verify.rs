@@ -11,15 +11,6 @@ use super::{Error, Snapshot, Storage, snapshot::ReadPoint};
 /// before it is read.
 const SCRUB_ATTEMPTS: usize = 3;
 
-/// Error message fragments that indicate corrupt or missing files.
-const CORRUPTION_PATTERNS: [&str; 5] = [
-    "Corruption",
-    "No such file",
-    "names no generation",
-    "that should name it is missing",
-    "valid UTF-8",
-];
-
 /// Set when RocksDB reports corruption in any store of this process.
 static CORRUPTION_SEEN: AtomicBool = AtomicBool::new(false);
 
@@ -37,11 +28,12 @@ impl Error {
     /// its configuration.
     pub fn is_corruption(&self) -> bool {
         match self {
-            Error::Corrupt { .. } => true,
-            Error::Engine(message) | Error::Files { reason: message, .. } => {
-                CORRUPTION_PATTERNS.iter().any(|pattern| message.contains(pattern))
-            }
-            Error::Import(_) | Error::Cancelled | Error::TooLarge => false,
+            Error::Corrupt { .. } | Error::CorruptFiles(_) => true,
+            Error::Engine(_)
+            | Error::Files { .. }
+            | Error::Import(_)
+            | Error::Cancelled
+            | Error::TooLarge => false,
         }
     }
 }
@@ -68,6 +60,27 @@ mod tests {
 
     use super::*;
     use crate::{Location, Rows, tables::Table};
+
+    #[test]
+    fn corruption_does_not_depend_on_words_in_the_path() {
+        #[track_caller]
+        fn check(name: &str, change: fn(&std::path::Path) -> std::io::Result<()>, expected: bool) {
+            let dir =
+                tempfile::Builder::new().prefix("Corruption, No such file").tempdir().unwrap();
+            let open = || Storage::open(Location::Directory(dir.path()));
+            drop(open().unwrap());
+            change(&dir.path().join(name)).unwrap();
+            let error = open().err().unwrap();
+            assert_eq!(error.is_corruption(), expected, "{error}");
+        }
+        check("CURRENT", |file| fs::write(file, b"\xff"), true);
+        check("CURRENT", |file| fs::write(file, ""), true);
+        check("state-1/CURRENT", |file| fs::write(file, "x"), true);
+        check("state-1/CURRENT", |file| fs::write(file, "MANIFEST-000999\n"), true);
+        check("state-1/CURRENT", |file| fs::remove_file(file), true);
+        check("CURRENT", |file| fs::write(file, "state-1 format 99"), false);
+        check("state-1/LOCK", |file| fs::remove_file(file).and(fs::create_dir(file)), false);
+    }
 
     #[test]
     fn scrub_detects_bit_flip_masked_by_cache() {

@@ -238,7 +238,7 @@ async fn send(connection: &Connection, req: Action) -> Result<ClustersResponse, 
              source cluster with --source-endpoints",
         ),
         Code::Unknown | Code::Unavailable | Code::Cancelled if mutates => {
-            let Failure { exit, message } = rpc_failure(status);
+            let Failure { exit, message, .. } = rpc_failure(status);
             let message = format!("{message}; it may have taken effect, see `orrery migrate list`");
             Failure::new(exit, message)
         }

@@ -348,7 +348,7 @@ impl Request {
 
 fn with_hint(status: Status, forced: Option<bool>) -> Failure {
     let leaderless = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
-    let Failure { exit, message } = to_failure(status);
+    let Failure { exit, message, .. } = to_failure(status);
     match forced {
         Some(false) if leaderless => Failure::new(
             exit,
@@ -357,7 +357,7 @@ fn with_hint(status: Status, forced: Option<bool>) -> Failure {
                  starts an election in the next region"
             ),
         ),
-        Some(_) | None => Failure { exit, message },
+        Some(_) | None => Failure::new(exit, message),
     }
 }
 

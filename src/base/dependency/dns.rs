@@ -9,6 +9,7 @@ use std::{
 };
 
 use super::{Dependency, Kind, single_flight::SingleFlight};
+use crate::proto::diagnosis::FailureCause;
 
 static FORWARD: SingleFlight<Result<Vec<SocketAddr>, Arc<io::Error>>> = SingleFlight::new("dns");
 static REVERSE: SingleFlight<Option<String>> = SingleFlight::new("dns-reverse");
@@ -25,7 +26,7 @@ pub async fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let target = (host.to_owned(), 0);
     let lookup = move || target.to_socket_addrs().map(Vec::from_iter).map_err(Arc::new);
     let result = FORWARD.run(dependency, lookup).await?;
-    let mut addresses = result.map_err(|error| io::Error::new(error.kind(), error))?;
+    let mut addresses = result.map_err(|error| FailureCause::Name.error(error.kind(), error))?;
     addresses.iter_mut().for_each(|address| address.set_port(port));
     Ok(addresses)
 }

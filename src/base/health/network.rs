@@ -8,7 +8,7 @@ use super::{
     certificates::REPLACE_CERTIFICATE,
     cluster::{Cluster, ClusterMember},
 };
-use crate::proto::diagnosis::PeerLink;
+use crate::proto::diagnosis::{FailureCause as Cause, PeerLink};
 
 /// A link is slow if its round-trip time exceeds the usual one by this much, and by half.
 const SLOW_US: u64 = 100_000;
@@ -19,30 +19,20 @@ const CLOCK_OFFSET_MAX_MS: u64 = 1000;
 /// Directed links, as pairs of member IDs.
 type Links = BTreeSet<(u64, u64)>;
 
-/// The step at which a connection failed, from the most to the least informative.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Cause {
-    Waiting,
-    Expired,
-    Tls,
-    Denied,
-    Name,
-    Refused,
-    Silent,
-}
-
 impl Cause {
-    fn of(error: &str) -> Cause {
+    /// Guesses an unspecified cause from the message. Releases up to 0.2.0 send no cause, and the
+    /// HTTP/2 library keeps only the message of an I/O error.
+    fn or_from_message(self, error: &str) -> Cause {
+        if self != Cause::Unspecified {
+            return self;
+        }
         let has = |words: &[&str]| words.iter().any(|word| error.to_lowercase().contains(word));
         match () {
             () if has(&["certificate"]) && has(&["expired"]) => Cause::Expired,
             () if has(&["tls", "certificate", "x509"]) => Cause::Tls,
-            () if has(&["permission denied", "authentication failed", "user name is empty"]) => {
-                Cause::Denied
-            }
             () if has(&["lookup", "dns error", "no such host"]) => Cause::Name,
             () if has(&["connection refused"]) => Cause::Refused,
-            () => Cause::Silent,
+            () => Cause::NoResponse,
         }
     }
 
@@ -71,7 +61,7 @@ impl Cause {
             Cause::Refused => {
                 (Code::MemberDown, "not running (connection refused)", "Start the process.")
             }
-            Cause::Silent => (
+            Cause::NoResponse | Cause::Unspecified => (
                 Code::MemberUnresponsive,
                 "no response (paused, overloaded or cut off)",
                 "Check its process, host and network.",
@@ -90,7 +80,11 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
 }
 
 fn cause(failure: &EndpointFailure) -> Cause {
-    if failure.is_waiting { Cause::Waiting } else { Cause::of(&failure.error) }
+    failure.cause.or_from_message(&failure.error)
+}
+
+fn link_error(link: &PeerLink) -> (Cause, &str) {
+    (link.cause().or_from_message(&link.error), &link.error)
 }
 
 /// Returns the member behind a failed endpoint, if it is known.
@@ -122,14 +116,14 @@ fn unreachable(cluster: &Cluster<'_>) -> Vec<Finding> {
         let direct =
             cluster.observation.failures.iter().filter(is_own).map(|f| (cause(f), &*f.error));
         let links = cluster.members.iter().filter_map(|other| other.link(member.id));
-        let errors = direct.chain(links.map(|link| (Cause::of(&link.error), &*link.error)));
-        let (cause, error) = errors.min().unwrap_or((Cause::Silent, ""));
+        let errors = direct.chain(links.map(link_error));
+        let (cause, error) = errors.min().unwrap_or((Cause::NoResponse, ""));
         groups.entry((&member.labels.region, cause)).or_insert((Vec::new(), error)).0.push(member);
     }
     let finding = |((_, cause), (group, error)): ((_, Cause), (Vec<&ClusterMember<'_>>, &str))| {
         let (code, _, fix) = cause.explain();
         let removal = match cause {
-            Cause::Name | Cause::Refused | Cause::Silent if cluster.leader != 0 => {
+            Cause::Name | Cause::Refused | Cause::NoResponse if cluster.leader != 0 => {
                 removal(cluster, &group)
             }
             _ => String::new(),
@@ -241,8 +235,8 @@ fn broken_links(cluster: &Cluster<'_>) -> Vec<Finding> {
     let fix = "Check the network, the firewall rules for the peer port, and --listen-peer-urls.";
     let (working, mut broken) =
         (links(cluster, |l| l.error.is_empty()), links(cluster, |l| !l.error.is_empty()));
-    let errors = |(from, to): &(u64, u64)| Some(&*cluster.get(*from)?.link(*to)?.error);
-    let tls = broken.iter().filter_map(errors).map(|e| (Cause::of(e), e)).min();
+    let link = |(from, to): &(u64, u64)| cluster.get(*from)?.link(*to);
+    let tls = broken.iter().filter_map(link).map(link_error).min();
     let tls = tls.filter(|(cause, _)| *cause <= Cause::Tls);
     let (detail, fix) =
         tls.map_or((String::new(), fix), |(c, error)| (format!(": {error}"), c.explain().2));

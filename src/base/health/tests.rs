@@ -1,6 +1,7 @@
 //! Tests of the findings, on a cluster of five members in three regions.
 
 use super::*;
+use crate::proto::diagnosis::FailureCause;
 use crate::proto::{
     care::MemberCare,
     command::Labels,
@@ -92,6 +93,10 @@ fn names_unreachable_members_and_the_failed_step() {
     assert_eq!(assessment.verdict, Verdict::NeedsAttention);
     check(&without(&[3, 4], "no response"), Some(0), &["c, d (all of region west): no response"]);
     let unresolved = "b (all of zone east/2): its name does not resolve";
+    let mut typed = without(&[3], "https://tls-3: connection refused");
+    let links = typed.reports.iter_mut().flat_map(|report| &mut report.links);
+    links.filter(|link| link.member == 3).for_each(|link| link.set_cause(FailureCause::Refused));
+    check(&typed, Some(1), &[refused]);
     check(&without(&[2], "failed to lookup address"), Some(1), &[unresolved]);
     check(
         &without(&[3], "tls: bad certificate"),
@@ -101,7 +106,12 @@ fn names_unreachable_members_and_the_failed_step() {
 
     let mut waiting = without(&[3], "connection closed");
     let (endpoint, error) = ("c:1".to_owned(), "waiting to join: why".to_owned());
-    waiting.failures.push(EndpointFailure { endpoint, member: None, error, is_waiting: true });
+    waiting.failures.push(EndpointFailure {
+        endpoint,
+        member: None,
+        error,
+        cause: FailureCause::Waiting,
+    });
     check(&waiting, Some(1), &["c: waiting to join: why."]);
 }
 

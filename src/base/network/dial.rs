@@ -14,6 +14,7 @@ use tonic::transport::{self, Channel, Endpoint};
 use tower::{BoxError, ServiceExt, service_fn, util::BoxCloneSyncService};
 
 use super::{Address, Network, Proxy, Sockets, Stream, tunnel};
+use crate::proto::diagnosis::FailureCause;
 use crate::{dependency::dns::lookup_host, tls::go_error};
 
 /// A TLS configuration, or `None` for plaintext.
@@ -66,12 +67,12 @@ pub fn hint_plaintext(error: io::Error) -> io::Error {
 
     let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
     if tls_error == Some(&rustls::Error::InvalidMessage(InvalidContentType)) {
-        return io::Error::other(format!("{}; try http://", go_error(&error)));
+        return FailureCause::Tls
+            .error(io::ErrorKind::Other, format!("{}; try http://", go_error(&error)));
     }
     match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-            io::Error::other("connection closed during TLS handshake; try http://")
-        }
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => FailureCause::Tls
+            .error(io::ErrorKind::Other, "connection closed during TLS handshake; try http://"),
         _ => error,
     }
 }

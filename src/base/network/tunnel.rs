@@ -9,6 +9,7 @@ use tokio::io::AsyncWriteExt;
 use super::{
     Address, Listener, Network, PeerUrl, Proxies, Proxy, Stream, TunedSockets, describe, http_head,
 };
+use crate::proto::diagnosis::FailureCause;
 
 /// Maximum size of a proxy's response. Typical responses are a few hundred bytes; Go allows 10 MB.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
@@ -48,7 +49,8 @@ async fn dial_via(sockets: &TunedSockets, proxy: &Proxy, to: &Address) -> io::Re
 
 /// Reports a proxy failure as `HostUnreachable`, since it does not show that the peer is down.
 pub(super) fn proxy_error(proxy: &Proxy, error: &io::Error) -> io::Error {
-    io::Error::new(io::ErrorKind::HostUnreachable, format!("proxy {proxy}: {}", describe(error)))
+    let message = format!("proxy {proxy}: {}", describe(error));
+    FailureCause::of_dial(error).error(io::ErrorKind::HostUnreachable, message)
 }
 
 /// Opens a CONNECT tunnel to `to` over a connection to `proxy`. The caller must apply a timeout.

@@ -16,6 +16,7 @@ use tonic::{
 };
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
+use crate::proto::{EtcdError, diagnosis::FailureCause};
 use crate::{
     network::{PeerUrl, dial::GrpcTarget, http_get},
     proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
@@ -119,10 +120,16 @@ fn causes(error: &tonic::transport::Error) -> String {
 /// Converts a gRPC status to a failure, formatted like etcd's clientv3.
 pub fn rpc_failure(status: tonic::Status) -> Failure {
     let (code, text) = (status.code(), status.message());
-    match text.starts_with("etcdserver:") {
+    let cause = match std::error::Error::source(&status) {
+        Some(transport) => FailureCause::find(transport).unwrap_or_default(),
+        None if EtcdError::of(&status).is_some_and(EtcdError::is_denial) => FailureCause::Denied,
+        None => FailureCause::NoResponse,
+    };
+    let failure = match text.starts_with("etcdserver:") {
         true => interrupted(text),
         false => interrupted(format!("rpc error: code = {code:?} desc = {text}")),
-    }
+    };
+    failure.with_cause(cause)
 }
 
 impl Connection {
@@ -216,8 +223,13 @@ impl Connection {
             target.endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
         // The connect timeout covers only TCP, and a hung process still accepts connections.
         let connected = timeout(self.dial_timeout, target.connect()).await;
-        let timed_out = |_| interrupted(format!("{} timed out", redact_url(&url)));
-        connected.map_err(timed_out)?.map_err(|error| fail(causes(&error)))
+        let timed_out = |_| {
+            interrupted(format!("{} timed out", redact_url(&url)))
+                .with_cause(FailureCause::NoResponse)
+        };
+        connected
+            .map_err(timed_out)?
+            .map_err(|error| fail(causes(&error)).with_cause(FailureCause::of_dial(&error)))
     }
 
     /// Completes an endpoint without a scheme.
@@ -264,7 +276,7 @@ impl Connection {
         };
         DialTls { cert, trust, flags: TLS_FLAGS }.config().map_err(|error| match error {
             crate::tls::Error::Read { .. } => failed(error),
-            _ => interrupted(error),
+            _ => interrupted(error).with_cause(FailureCause::Tls),
         })
     }
 
@@ -310,7 +322,7 @@ pub async fn log_in(
     let Some((name, password)) = login else { return Ok(None) };
     let request = AuthenticateRequest { name: name.into(), password: password.into() };
     match AuthClient::new(channel).authenticate(request).await {
-        Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
+        Err(status) if EtcdError::of(&status) == Some(EtcdError::AuthNotEnabled) => Ok(None),
         resp => Ok(Some(resp?.into_inner().token)),
     }
 }

@@ -2,6 +2,8 @@
 
 use std::{fmt::Display, process::ExitCode};
 
+use crate::proto::diagnosis::FailureCause;
+
 /// Exit statuses of etcdctl and etcdutl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -17,11 +19,17 @@ pub enum Exit {
 pub struct Failure {
     pub exit: Exit,
     pub message: String,
+    /// Set if a connection or a login failed.
+    pub cause: FailureCause,
 }
 
 impl Failure {
     pub fn new(exit: Exit, message: impl Display) -> Failure {
-        Failure { exit, message: message.to_string() }
+        Failure { exit, message: message.to_string(), cause: FailureCause::Unspecified }
+    }
+
+    pub fn with_cause(self, cause: FailureCause) -> Failure {
+        Failure { cause, ..self }
     }
 }
 
@@ -34,7 +42,7 @@ pub fn failed(error: impl Display) -> Failure {
 pub fn finish(outcome: Result<String, Failure>) -> anyhow::Result<ExitCode> {
     match outcome {
         Ok(text) => Ok(super::print(&text)),
-        Err(Failure { exit, message }) => {
+        Err(Failure { exit, message, .. }) => {
             eprintln!("Error: {message}");
             Ok(ExitCode::from(exit as u8))
         }

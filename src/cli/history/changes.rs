@@ -8,6 +8,7 @@ use tonic::Code;
 
 use super::reader::State;
 use crate::progress::Progress;
+use base::proto::EtcdError;
 use base::{
     proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
     tool::{
@@ -119,7 +120,7 @@ impl Reader<'_> {
                     Err(status)
                         if self.limit > 1
                             && status.code() == Code::OutOfRange
-                            && status.message().contains("too large") =>
+                            && EtcdError::of(&status) == Some(EtcdError::TooLarge) =>
                     {
                         self.limit = (self.limit / 8).max(1);
                         return Ok(());

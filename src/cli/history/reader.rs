@@ -12,6 +12,7 @@ use crate::{
     session::Session,
 };
 use backup::{BackupTimeline, History, HistoryFilter, Restore, RestorePlan};
+use base::proto::EtcdError;
 use base::{
     proto::{
         care::{
@@ -240,7 +241,7 @@ impl<'a> StateResolver<'a> {
                 Ok(State::Live(self.cluster, resp.get_ref().header.unwrap_or_default().revision))
             }
             Ok(_) => Ok(State::Live(self.cluster, revision)),
-            Err(status) if status.message().ends_with("has been compacted") => {
+            Err(status) if EtcdError::of(&status) == Some(EtcdError::Compacted) => {
                 let reason =
                     format!("revision {revision} has been compacted, so a backup is required");
                 self.read_backup(PointInTime::Revision(revision), &reason).await

@@ -12,7 +12,7 @@ fn fails(args: &[&str], exit: Exit, message: &str) {
         Ok(Invocation::Print(text)) => panic!("{text}"),
         Err(failure) => failure,
     };
-    assert_eq!(failure, Failure { exit, message: message.to_owned() });
+    assert_eq!((failure.exit, &*failure.message), (exit, message));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Admin, KeyFile};
 use crate::admin_rpc::AdminRpcError;
+use base::proto::diagnosis::FailureCause;
 use base::{
     dependency::{self, Dependency, single_flight::SingleFlight},
     proto::{
@@ -164,9 +165,10 @@ impl Admin {
             }
         }
         let (rtt, clock_offset_ms) = best.unwrap_or_default();
-        let error = match best {
-            Some(_) => String::new(),
-            None => raft.dial_error(id).unwrap_or_else(|| AdminRpcError::NoResponse.to_string()),
+        let (cause, error) = match (best, raft.dial_error(id)) {
+            (Some(_), _) => (FailureCause::Unspecified, String::new()),
+            (None, Some(error)) => (error.failure_cause(), error.to_string()),
+            (None, None) => (FailureCause::NoResponse, AdminRpcError::NoResponse.to_string()),
         };
         let round_trip_us = rtt.as_micros() as u64;
         PeerLink {
@@ -176,6 +178,7 @@ impl Admin {
             usual_round_trip_us: usual,
             clock_offset_ms,
             dial_error: String::new(),
+            cause: cause.into(),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 
+use base::proto::EtcdError;
 use base::{
     proto::{
         connect::{CertificateEnd, ClusterReport, Connection, Connectivity, SourceMember},
@@ -94,10 +95,9 @@ async fn fill(source: &SourceClient, report: &mut ClusterReport) -> Result<(), E
         statuses.push(link.call(StatusRequest {}).await?);
     }
     report.lacks_root = match hash {
-        Err(error) if error.has_message("future revision") => false,
+        Err(error) if error.is(EtcdError::FutureRevision) => false,
         Err(error)
-            if error.has_message("permission denied")
-                || error.has_message("user name not found") =>
+            if error.is(EtcdError::PermissionDenied) || error.is(EtcdError::UserNotFound) =>
         {
             true
         }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Result, SyncTask};
 use crate::error::MigrationError;
+use base::proto::EtcdError;
 use base::{
     proto::{
         connect::{MirroredLease, MirroredLeases, mirror::Change},
@@ -65,7 +66,7 @@ pub(crate) async fn grant(
 ) -> Result<(), source_client::Error> {
     let grant = |(id, ttl)| async move {
         match link.call(LeaseGrantRequest { id, ttl }).await {
-            Err(error) if !error.has_message("lease already exists") => Err(error),
+            Err(error) if !error.is(EtcdError::LeaseExists) => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
     };

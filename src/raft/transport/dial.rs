@@ -17,6 +17,7 @@ use super::{
     wire::{ConnectionConfig, Wire},
 };
 use crate::Formats;
+use base::proto::diagnosis::FailureCause;
 use base::{
     network::{Network, PeerUrl, Stream, Tls, dial},
     telemetry::PeerMetrics,
@@ -100,8 +101,10 @@ impl Dialer {
     }
 
     async fn dial_at(&self, url: &PeerUrl) -> Result<Wire, PeerError> {
-        let failed = |error: io::Error| {
-            PeerError::unreachable(error.kind(), format!("{url}: {}", tls::go_error(&error)))
+        let failed = |error: io::Error| PeerError::Unreachable {
+            kind: error.kind(),
+            cause: FailureCause::of_dial(&error),
+            reason: format!("{url}: {}", tls::go_error(&error)),
         };
         let mut stream = connect(&*self.network, self.tls.as_ref(), url).await.map_err(failed)?;
         let format = self.formats.persisted();
@@ -138,7 +141,7 @@ pub(super) async fn connect(
     if !url.tls {
         return Ok(stream);
     }
-    let no_tls = || io::Error::new(io::ErrorKind::InvalidInput, "no TLS is configured");
+    let no_tls = || FailureCause::Tls.error(io::ErrorKind::InvalidInput, "no TLS is configured");
     let tls = tls.ok_or_else(no_tls)?;
     let stream = dial::handshake(stream, &url.address, (tls.client)().await);
     let stream = io_timeout(HANDSHAKE_TIMEOUT, stream).await?;

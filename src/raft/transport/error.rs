@@ -4,6 +4,7 @@ use std::io;
 
 use super::handshake::Refusal;
 use crate::message::RemoteError;
+use base::proto::diagnosis::FailureCause;
 use base::{network::PeerUrl, types::MemberId};
 
 /// The reason a peer request failed.
@@ -12,7 +13,7 @@ pub enum PeerError {
     #[error("member {0} has no known address")]
     UnknownPeer(MemberId),
     #[error("unreachable: {reason}")]
-    Unreachable { kind: io::ErrorKind, reason: String },
+    Unreachable { kind: io::ErrorKind, cause: FailureCause, reason: String },
     /// The peer rejected this member's handshake.
     #[error("refused by the peer: {0}")]
     Refused(HandshakeError),
@@ -54,7 +55,15 @@ pub struct HandshakeError {
 
 impl PeerError {
     pub(super) fn unreachable(kind: io::ErrorKind, reason: impl Into<String>) -> PeerError {
-        PeerError::Unreachable { kind, reason: reason.into() }
+        PeerError::Unreachable { kind, cause: FailureCause::NoResponse, reason: reason.into() }
+    }
+
+    /// Returns the step at which the connection failed.
+    pub fn failure_cause(&self) -> FailureCause {
+        match self {
+            PeerError::Unreachable { cause, .. } => *cause,
+            _ => FailureCause::NoResponse,
+        }
     }
 
     /// Combines the errors from two addresses. The error kind is kept only if both agree: a process
@@ -62,11 +71,16 @@ impl PeerError {
     pub(super) fn merge(self, other: &PeerError) -> PeerError {
         match (self, other) {
             (
-                PeerError::Unreachable { kind, reason },
-                PeerError::Unreachable { kind: other_kind, reason: other_reason },
+                PeerError::Unreachable { kind, cause, reason },
+                PeerError::Unreachable {
+                    kind: other_kind,
+                    cause: other_cause,
+                    reason: other_reason,
+                },
             ) => {
                 let kind = if kind == *other_kind { kind } else { io::ErrorKind::HostUnreachable };
-                PeerError::unreachable(kind, format!("{reason}; {other_reason}"))
+                let reason = format!("{reason}; {other_reason}");
+                PeerError::Unreachable { kind, cause: cause.min(*other_cause), reason }
             }
             // The error from an address that responded is more informative.
             (PeerError::Unreachable { .. }, other) => other.clone(),

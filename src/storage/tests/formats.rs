@@ -99,7 +99,9 @@ fn column_families_stay_consistent_with_any_sst_missing() {
                 assert_eq!(rows(&earlier).len(), rows_at[index], "without {}", file.display());
                 opened_at.push(index);
             }
-            Err(error) => assert!(matches!(error, Error::Files { .. }), "{error}"),
+            Err(error) => {
+                assert!(matches!(error, Error::Files { .. } | Error::CorruptFiles(_)), "{error}")
+            }
         }
     }
     opened_at.sort_unstable();

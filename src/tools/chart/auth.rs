@@ -1,5 +1,6 @@
 //! Enables authentication, in steps that can be repeated.
 
+use base::proto::EtcdError;
 use base::{
     proto::{
         authpb::UserAddOptions,
@@ -35,7 +36,7 @@ pub(super) async fn enable(connection: &Connection) -> Result<String, Failure> {
         ..Default::default()
     };
     if let Err(status) = client.user_add(add).await {
-        if !status.message().ends_with("user name already exists") {
+        if EtcdError::of(&status) != Some(EtcdError::UserExists) {
             return Err(rpc_failure(status));
         }
         if !password.is_empty() {

@@ -11,7 +11,7 @@ use super::{
     plan::Plan,
     settings::Settings,
 };
-use crate::status::collect::is_denial;
+use base::proto::EtcdError;
 
 /// The entry of [`Plan::record`].
 const RECORD: &str = "settings.json";
@@ -207,5 +207,8 @@ fn is_rolled_out(stateful_set: &Value) -> bool {
 fn denies_this_job() -> Result<bool> {
     let mut command = Command::new(crate::detached::current_exe());
     let output = command.args(["encryption", "status", "--command-timeout=20s"]).output()?;
-    Ok(is_denial(&String::from_utf8_lossy(&output.stderr)))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    // A local error, such as an unreadable file, has neither prefix.
+    let remote = stderr.split_once("etcdserver: ").or_else(|| stderr.split_once("auth: "));
+    Ok(remote.and_then(|(_, message)| EtcdError::parse(message)).is_some_and(EtcdError::is_denial))
 }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, transport::Channel};
 
 use super::{Target, etcd};
+use base::proto::{EtcdError, diagnosis::FailureCause};
 use base::{
     health::{EndpointFailure, Observation},
     proto::{
@@ -84,7 +85,9 @@ pub(crate) async fn collect(target: &Target) -> Result<Collected, Failure> {
     let mut collected = collector.collected;
     // A denial says nothing about the cluster's health.
     let Observation { reports, failures, .. } = &collected.observation;
-    if let Some(denied) = failures.iter().find(|f| reports.is_empty() && is_denial(&f.error)) {
+    if let Some(denied) =
+        failures.iter().find(|f| reports.is_empty() && f.cause == FailureCause::Denied)
+    {
         return Err(failed(format!("access is denied: {}; check --user", denied.error)));
     }
     collected.observation.certificates =
@@ -112,12 +115,12 @@ impl<'a> Collector<'a> {
     }
 
     fn handle(&mut self, endpoint: Endpoint, reply: Reply) -> Result<(), Failure> {
-        let (error, is_waiting) = match reply {
+        let (error, cause) = match reply {
             // An advertised URL such as `localhost` may lead somewhere else from here.
             Reply::Brief(report, _)
                 if endpoint.owner.is_some_and(|ids| !is_same_member(&report, ids)) =>
             {
-                ("another member responds there".to_owned(), false)
+                ("another member responds there".to_owned(), FailureCause::NoResponse)
             }
             Reply::Brief(report, channel) => {
                 self.on_brief(endpoint, *report, channel);
@@ -146,16 +149,16 @@ impl<'a> Collector<'a> {
             }
             Reply::Failed(failure) => {
                 let prefix = format!("{}: transport error: ", redact_url(&endpoint.url));
-                (failure.message.trim_start_matches(&prefix).to_owned(), false)
+                (failure.message.trim_start_matches(&prefix).to_owned(), failure.cause)
             }
-            Reply::Waiting(reason) => (reason, true),
+            Reply::Waiting(reason) => (reason, FailureCause::Waiting),
         };
         let (member, endpoint) = (endpoint.owner.map(|(_, id)| id), redact_url(&endpoint.url));
         self.collected.observation.failures.push(EndpointFailure {
             endpoint,
             member,
             error,
-            is_waiting,
+            cause,
         });
         Ok(())
     }
@@ -220,7 +223,7 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
             // etcd, an earlier release, or a user who is not root.
             Err(status) if is_declined(&status) => {
                 let report = Box::new(etcd::report(connection, url, channel).await?);
-                Ok(if is_denial(status.message()) {
+                Ok(if EtcdError::of(&status).is_some_and(EtcdError::is_denial) {
                     Reply::Denied(report)
                 } else {
                     Reply::Brief(report, None)
@@ -238,18 +241,12 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
             Reply::Waiting(body[WAITING.len()..].trim().to_owned())
         }
         // With TLS 1.3, a rejected client certificate shows only on the first read.
-        Ok(Err(error)) if tls::is_alert(&error) => {
-            Reply::Failed(Failure::new(Exit::Interrupted, format!("tls: {error}")))
-        }
+        Ok(Err(error)) if tls::is_alert(&error) => Reply::Failed(
+            Failure::new(Exit::Interrupted, format!("tls: {error}"))
+                .with_cause(FailureCause::of_dial(&error)),
+        ),
         _ => Reply::Failed(failure),
     }
-}
-
-pub(crate) fn is_denial(error: &str) -> bool {
-    let denials =
-        ["permission denied", "authentication failed", "user name is empty", "user name not found"];
-    denials.iter().any(|denial| error.contains(&format!("etcdserver: {denial}")))
-        || error.contains("auth: authentication failed")
 }
 
 /// Returns whether the server itself sent this status. Transport errors have a source.

@@ -12,6 +12,7 @@ use crate::{
     history::{changes::content, reader::Cluster},
     progress::Progress,
 };
+use base::proto::EtcdError;
 use base::{
     kubernetes,
     proto::{
@@ -96,7 +97,7 @@ impl Writer<'_> {
                     }
                 }
                 (Err(status), _) if !is_rejection(&status) => return Err(status),
-                (Err(status), [only]) if status.message().contains("large") => {
+                (Err(status), [only]) if EtcdError::of(&status) == Some(EtcdError::TooLarge) => {
                     let outcome = self.put_unguarded(only).await;
                     self.record(only, outcome);
                 }
@@ -184,18 +185,15 @@ impl Writer<'_> {
 /// Returns whether the transaction was rejected without effect, for a reason that may be specific
 /// to some of its keys.
 fn is_rejection(status: &Status) -> bool {
-    let causes = [
-        "lease not found",
-        "too many operations",
-        "large",
-        "permission denied",
-        "exceed their limit",
-    ];
-    causes.iter().any(|cause| status.message().contains(cause))
+    use EtcdError::{LeaseNotFound, PermissionDenied, QuotaExceeded, TooLarge, TooManyOperations};
+    matches!(
+        EtcdError::of(status),
+        Some(LeaseNotFound | TooManyOperations | TooLarge | PermissionDenied | QuotaExceeded)
+    )
 }
 
 fn is_transient(status: &Status) -> bool {
-    status.code() == Code::Unavailable || status.message().contains("too many requests")
+    status.code() == Code::Unavailable || EtcdError::of(status) == Some(EtcdError::TooManyRequests)
 }
 
 fn put(old: &KeyValue) -> PutRequest {
