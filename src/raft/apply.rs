@@ -197,7 +197,8 @@ impl Applier {
         let kinds = entries.iter().map(|entry| (entry.id, entry_type(entry)));
         let kinds: Vec<(LogId, EntryType)> = kinds.collect();
         let times: Vec<EntryTime> = entries.iter().map(entry_time).collect();
-        let (start, timer) = (Instant::now(), ApplyTimer::begin(&entries));
+        let start = Instant::now();
+        let timer = ApplyTimer::begin(&entries);
         let mut applied = self.machine.apply(entries).map_err(io::Error::other)?;
         timer.end(&applied, self.settings.warning_apply_duration);
         self.warn_if_slow(start.elapsed(), &kinds);
@@ -226,7 +227,8 @@ impl Applier {
         for applied in applied {
             match watch_batch(applied) {
                 Some(batch) => {
-                    let (revision, events) = (applied.revision.get(), batch.events.len());
+                    let revision = applied.revision.get();
+                    let events = batch.events.len();
                     debug!(revision, events, "watch events");
                     batches.push(batch);
                 }
@@ -249,7 +251,9 @@ impl Applier {
         let threshold = self.settings.warning_apply_duration;
         if took > threshold {
             let request = format!("entries {} to {}", first.index, last.index);
-            let (expected_duration, prefix, response) = (threshold, "", "");
+            let expected_duration = threshold;
+            let prefix = "";
+            let response = "";
             warn!(
                 ?took,
                 ?expected_duration,
@@ -270,7 +274,8 @@ impl Applier {
         let start = Instant::now();
         import.finish(position).map_err(io::Error::other)?;
         METRICS.snapshots.sync_time.observe(start.elapsed());
-        let (storage, auth_cache) = (self.storage.clone(), self.auth_cache.clone());
+        let storage = self.storage.clone();
+        let auth_cache = self.auth_cache.clone();
         let machine = StateMachine::open_with_cache(storage, auth_cache);
         self.machine = machine.map_err(io::Error::other)?.read_by(self.machine.reader);
         self.load_terms().map_err(io::Error::other)?;

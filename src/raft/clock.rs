@@ -46,7 +46,9 @@ impl WallClock {
         let mut state = self.lock();
         let monotonic = || i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX);
         // The thread may be preempted between the readings.
-        let (before, wall, after) = (monotonic(), now_ms(), monotonic());
+        let before = monotonic();
+        let wall = now_ms();
+        let after = monotonic();
         fail::fail_point!("clock-trusted", |_| Stamp {
             unix_ms: wall,
             clock: Some(Clock { is_confirmed: true, ..state.clock })
@@ -84,7 +86,8 @@ impl WallClock {
     /// by a lagging standby, which records writes long after they happened.
     pub fn suspend(&self, is_suspended: bool) {
         let mut state = self.lock();
-        if std::mem::replace(&mut state.is_suspended, is_suspended) != is_suspended {
+        if state.is_suspended != is_suspended {
+            state.is_suspended = is_suspended;
             state.clock.steps = state.clock.steps.wrapping_add(1);
         }
     }

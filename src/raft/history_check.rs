@@ -223,7 +223,9 @@ impl HistoryCheck {
         let last_index = log.last.map_or(0, |last| last.index).max(self.0.applied.index());
         let mut records = self.records();
         let record = records.entry(from).or_default();
-        let (own, index, term) = (self.0.start, history.your_index, history.your_term);
+        let own = self.0.start;
+        let index = history.your_index;
+        let term = history.your_term;
         let is_later = |start: ProcessStart| {
             own.number > 0 && start.number >= own.number && start.run != own.run
         };

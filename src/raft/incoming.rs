@@ -92,7 +92,8 @@ impl RaftService {
         self.raft.history().check_append(&request)?;
         self.raft.record_contact(request.vote);
         self.raft.record_heartbeat(request.vote.term, MemberId(request.vote.node));
-        let (leader, request) = (request.vote, append_to_open(request)?);
+        let leader = request.vote;
+        let request = append_to_open(request)?;
         let result = self.raft.acquire().await.append_entries(request).await;
         let reply = append_reply(result.map_err(failed)?);
         if let AppendReply::Conflict(prev) = reply {
@@ -108,7 +109,8 @@ impl RaftService {
         requests: impl Stream<Item = message::AppendRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<AppendReply, RemoteError>> {
         // An undecodable request ends the stream, and the sender sees the connection close.
-        let (raft, history) = (self.raft.clone(), self.raft.history().clone());
+        let raft = self.raft.clone();
+        let history = self.raft.history().clone();
         let requests = requests
             .take_while(move |request| std::future::ready(history.check_append(request).is_ok()))
             .inspect(move |request| raft.record_contact(request.vote))

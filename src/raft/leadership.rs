@@ -53,7 +53,8 @@ struct Inner {
 
 impl Default for LeaderContact {
     fn default() -> LeaderContact {
-        let (last_contact, lost_at) = (watch::Sender::default(), Mutex::new(Some(Instant::now())));
+        let last_contact = watch::Sender::default();
+        let lost_at = Mutex::new(Some(Instant::now()));
         LeaderContact(Arc::new(Inner { last_contact, lost_at }))
     }
 }
@@ -128,7 +129,8 @@ pub(super) async fn run(
     contact: LeaderContact,
     (out, mut participants): (Publishers, Participants),
 ) {
-    let (mut instance, mut published) = (supervisor.current(), None);
+    let mut instance = supervisor.current();
+    let mut published = None;
     let mut contact_rx = contact.subscribe();
     let mut timer = pin!(sleep_until(Instant::now()));
     loop {
@@ -138,11 +140,12 @@ pub(super) async fn run(
             let (input, election) = {
                 let metrics = metrics.borrow_and_update();
                 participants.observe(&metrics);
-                let (vote, is_leader) =
-                    (Some(vote_from_open(&metrics.vote)), metrics.state.is_leader());
+                let vote = Some(vote_from_open(&metrics.vote));
+                let is_leader = metrics.state.is_leader();
                 (observe(id, &metrics, &contact), ElectionState { vote, is_leader })
             };
-            let (now, timeout) = (Instant::now(), instance.timing.election);
+            let now = Instant::now();
+            let timeout = instance.timing.election;
             let state = evaluate(input, now, timeout);
             let has_changed = published.replace((state, election)) != Some((state, election));
             if has_changed {
@@ -169,7 +172,8 @@ pub(super) async fn run(
             }
         }
         let Some(next) = supervisor.successor(&instance).await else { return };
-        (instance, published) = (next, None);
+        instance = next;
+        published = None;
     }
 }
 

@@ -294,7 +294,8 @@ impl Raft {
     pub fn learner_is_ready(&self, id: MemberId) -> Option<bool> {
         let (last, matched) =
             self.with_metrics(|metrics| (metrics.last_log_index, matched(metrics)));
-        let (last, matched) = (last.unwrap_or(0), matched?.get(&id).copied().flatten());
+        let last = last.unwrap_or(0);
+        let matched = matched?.get(&id).copied().flatten();
         Some(matched.is_some_and(|matched| matched.saturating_mul(10) >= last.saturating_mul(9)))
     }
 
@@ -346,7 +347,8 @@ impl Raft {
     /// A member does not wait to apply its own removal, which the remaining members commit.
     pub async fn wait_voter_status(&self, id: MemberId, votes: bool) -> Option<()> {
         self.wait_metrics(|metrics| {
-            let (membership, applied) = (&metrics.membership_config, metrics.last_applied.as_ref());
+            let membership = &metrics.membership_config;
+            let applied = metrics.last_applied.as_ref();
             let is_applied = applied >= membership.log_id().as_ref() || (id == self.0.id && !votes);
             let is_joint = membership.membership().get_joint_config().len() > 1;
             let is_voter = membership.voter_ids().any(|voter| voter == id.0);
@@ -442,7 +444,8 @@ impl Raft {
     /// Returns the best leadership transfer target: the connected non-witness voter with the
     /// longest log. Returns `None` if this member is not the leader or there is no such voter.
     pub fn transferee(&self) -> Option<MemberId> {
-        let (voters, matched) = (self.voters(), self.with_metrics(matched)?);
+        let voters = self.voters();
+        let matched = self.with_metrics(matched)?;
         let can_lead = |id: MemberId| {
             let votes = voters.contains(&id) && !self.is_witness(id);
             votes && id != self.0.id && self.0.peers.connected(id).is_some()

@@ -51,7 +51,8 @@ fn record(kind: Option<RequestKind>, applied: &ApplyResult, took: Duration) {
         METRICS.operations.observe_apply(kind, applied.reply.is_ok(), took);
     }
     let keys = &METRICS.keys;
-    let (mut puts, mut bytes) = (0, 0);
+    let mut puts = 0;
+    let mut bytes = 0;
     for event in applied.events.singles().filter(|event| event.r#type() == EventType::Put) {
         puts += 1;
         bytes += event.kv.as_ref().map_or(0, Message::encoded_len);

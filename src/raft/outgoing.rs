@@ -79,8 +79,10 @@ impl NetworkFactory {
         timeout: Duration,
         (snapshots, tracer, history): (&OutgoingSnapshots, &EntryTraces, &HistoryCheck),
     ) -> NetworkFactory {
-        let (snapshots, tracer) = (snapshots.clone(), tracer.clone());
-        let (ballot, history) = (Ballot::default(), history.clone());
+        let snapshots = snapshots.clone();
+        let tracer = tracer.clone();
+        let ballot = Ballot::default();
+        let history = history.clone();
         NetworkFactory { peers, leader, timeout, snapshots, tracer, ballot, history }
     }
 
@@ -131,7 +133,10 @@ impl PeerClient {
             && !same_leader(self.request_vote(probe.clone()).await?.vote, leader)
         {
             // The peer does not know this leader yet. A heartbeat makes it follow.
-            let (prev, entries, commit, traces) = (None, Vec::new(), None, Vec::new());
+            let prev = None;
+            let entries = Vec::new();
+            let commit = None;
+            let traces = Vec::new();
             let heartbeat = message::AppendRequest { vote: leader, prev, entries, commit, traces };
             self.call(Request::Append(heartbeat)).await?;
             self.request_vote(probe).await?;
@@ -273,7 +278,8 @@ impl PeerClient {
             };
             // The task exits once the receiver is gone, because sending then fails.
             let mut requests = once(ready(first)).chain(input);
-            let (tracer, to) = (self.network.tracer.clone(), self.to);
+            let tracer = self.network.tracer.clone();
+            let to = self.to;
             let in_flight = Arc::new(InflightSpans::default());
             let sent = in_flight.clone();
             let pump = AbortOnDrop(tokio::spawn(async move {

@@ -39,7 +39,9 @@ impl Participants {
     fn update(&mut self, newest: BTreeSet<MemberId>, is_applied: bool) {
         self.sender.send_if_modified(|current| {
             let next = if is_applied { newest } else { current.union(&newest).copied().collect() };
-            std::mem::replace(current, next.clone()) != next
+            let has_changed = *current != next;
+            *current = next;
+            has_changed
         });
     }
 }

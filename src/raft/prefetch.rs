@@ -25,7 +25,9 @@ pub(super) async fn prefetch(log: &Log, mut start: u64, end: u64) -> io::Result<
         start = last.index() + 1;
         let bytes: usize = chunk.iter_mut().filter_map(command).map(|bytes| bytes.len()).sum();
         if !entries.is_empty() || bytes > chunk.len() * COMMAND_BYTES_MAX {
-            chunk.iter_mut().filter_map(command).for_each(|bytes| *bytes = Bytes::new());
+            for bytes in chunk.iter_mut().filter_map(command) {
+                *bytes = Bytes::new();
+            }
         }
         entries.append(&mut chunk);
     }

@@ -92,8 +92,9 @@ impl Raft {
     /// # Errors
     /// Fails if the settings are inconsistent, or the log or state cannot be read.
     pub async fn start(deps: RaftDeps) -> Result<(Raft, RaftService, FirstElection), StartError> {
-        let (applied, tracer, contact) =
-            (ApplyProgress::default(), EntryTraces::default(), LeaderContact::default());
+        let applied = ApplyProgress::default();
+        let tracer = EntryTraces::default();
+        let contact = LeaderContact::default();
         let mut applier = Applier {
             machine: StateMachine::open_with_cache(deps.storage.clone(), deps.auth_cache.clone())?
                 .read_by(Some(deps.start.run)),
@@ -113,15 +114,15 @@ impl Raft {
         let history = HistoryCheck::new(deps.start, position, reader.clone(), deps.peers.clone());
         let (_, membership) = position_to_open(applier.machine.position().clone())?;
         let (participants_tx, participants) = Participants::new(Some(membership.membership()));
-
         let snapshots = OutgoingSnapshots::new(deps.seed);
         let (machine, apply_loop) = applier.split(deps.log.clone(), snapshots.clone());
         deps.workers.run("apply", apply_loop)?;
         deps.workers.run("log", deps.writer.run())?;
         raise_vote(&deps.log, applied.terms().at_least(0)).await?;
-        let (durable, out) = (deps.storage.clone(), leadership::Publishers::default());
+        let durable = deps.storage.clone();
+        let out = leadership::Publishers::default();
         let log = LogStore::new(deps.log, Arc::new(move || durable.durable()), tracer.clone());
-        let (retention, may_campaign) = (log.retention.clone(), Arc::new(AtomicBool::new(true)));
+        let may_campaign = Arc::new(AtomicBool::new(true));
         let instance_deps = InstanceDeps {
             id: deps.id,
             settings: deps.settings,
@@ -154,7 +155,7 @@ impl Raft {
             detector: FailureDetector::default(),
             log: reader,
             clock: super::WallClock::new(),
-            retention,
+            retention: log.retention.clone(),
         }));
         tokio::spawn(leadership::run(deps.id, supervisor, contact.clone(), (out, participants_tx)));
         let incoming = RaftService::new(raft.clone(), contact.clone(), deps.storage, log);

@@ -103,9 +103,11 @@ impl InstanceDeps {
         let config = Config { enable_elect: self.may_campaign.load(Ordering::Relaxed), ..config };
         self.peers.set_idle_timeout(timing.election);
         let handles = TaskTracker::new();
-        let (log, machine) = (self.log.tracked(&handles), self.machine.tracked(&handles));
+        let log = self.log.tracked(&handles);
+        let machine = self.machine.tracked(&handles);
         let limit = timing.heartbeat * 5;
-        let (peers, leader) = (self.peers.clone(), self.leader.clone());
+        let peers = self.peers.clone();
+        let leader = self.leader.clone();
         let shared = (&self.snapshots, &self.tracer, &self.history);
         let outgoing = NetworkFactory::new(peers, leader, limit, shared);
         let built = OpenRaft::build(self.id.0, Arc::new(config), outgoing, log, machine);

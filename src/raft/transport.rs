@@ -408,7 +408,9 @@ impl Peers {
 impl Peer {
     /// Redials immediately, because the peer is likely to be reachable.
     fn wake(&self) {
-        self.redial.iter().for_each(|wake| wake.notify_one());
+        for wake in self.redial.iter() {
+            wake.notify_one();
+        }
     }
 }
 

@@ -162,7 +162,9 @@ pub fn parse_frame(bytes: &Bytes, chain: u32) -> Option<Frame> {
     let size = peek_size(bytes)?;
     let record = bytes.get(..size)?;
     let mut header = &record[..RECORD_HEADER_BYTES];
-    let (length, stored, group) = (header.get_u32_le(), header.get_u32_le(), header.get_u32_le());
+    let length = header.get_u32_le();
+    let stored = header.get_u32_le();
+    let group = header.get_u32_le();
     let kind = header.get_u8();
     if kind == 0 || stored != checksum(record, chain) {
         return None;
@@ -240,7 +242,8 @@ pub fn put_log_id(buf: &mut Vec<u8>, id: Option<LogId>) {
 
 pub fn take_log_id(bytes: &mut &[u8]) -> Result<Option<LogId>, Malformed> {
     let present = bytes.try_get_u8()?;
-    let (term, node) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
+    let term = bytes.try_get_u64_le()?;
+    let node = bytes.try_get_u64_le()?;
     let id = LogId { term, node, index: bytes.try_get_u64_le()? };
     match present {
         0 => Ok(None),
@@ -257,7 +260,8 @@ pub fn put_vote(buf: &mut Vec<u8>, vote: Option<Vote>) {
 
 pub fn take_vote(bytes: &mut &[u8]) -> Result<Option<Vote>, Malformed> {
     let tag = bytes.try_get_u8()?;
-    let (term, node) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
+    let term = bytes.try_get_u64_le()?;
+    let node = bytes.try_get_u64_le()?;
     match tag {
         0 => Ok(None),
         1 | 2 => Ok(Some(Vote { term, node, committed: tag == 2 })),
@@ -270,7 +274,9 @@ fn take_mark(payload: &[u8]) -> Option<SyncMark> {
     if payload.len() != MARK_PAYLOAD_BYTES {
         return None;
     }
-    let (salt, offset, durable) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u64_le());
+    let salt = rest.get_u64_le();
+    let offset = rest.get_u64_le();
+    let durable = rest.get_u64_le();
     let intact = rest.get_u32_le() == mark_checksum(&payload[..24]) && rest.get_u32_le() == 0;
     // A mark cannot cover bytes that follow it.
     let is_valid = intact && durable <= offset && offset < i64::MAX as u64;

@@ -168,7 +168,9 @@ fn resume(
     dir.sync()?;
     match rest {
         Remainder::Zeros if header.key.is_none() && dir.keys.active().is_none() => {
-            let (segment, end, zeroed) = (newest.clone(), tail.end, tail.end.offset);
+            let segment = newest.clone();
+            let end = tail.end;
+            let zeroed = tail.end.offset;
             let mut active =
                 ActiveSegment { segment, header, tail: end, durable: end, zeroed, avg_write: 0 };
             if !tail.marked {
@@ -193,7 +195,8 @@ static ZEROS: [u8; 4096] = [0; 4096];
 /// proves that corruption, not a torn write, broke the chain.
 fn scan_remainder(segment: &Segment, header: &Header, tail: &Tail) -> Result<Remainder, Error> {
     let mut window = Window::new(segment, header.capacity);
-    let (mut offset, mut rest) = (tail.end.offset, Remainder::Zeros);
+    let mut offset = tail.end.offset;
+    let mut rest = Remainder::Zeros;
     while offset < header.capacity {
         let bytes = window.get(offset, WINDOW_BYTES)?;
         if bytes.chunks(ZEROS.len()).any(|part| part != &ZEROS[..part.len()]) {
@@ -347,7 +350,8 @@ impl Window<'_> {
         let buffered = self.start..self.start + self.bytes.len() as u64;
         if offset < buffered.start || offset + size as u64 > buffered.end {
             let bytes = self.segment.read(offset, size.max(WINDOW_BYTES).min(left))?;
-            (self.start, self.bytes) = (offset, Bytes::from(bytes));
+            self.start = offset;
+            self.bytes = Bytes::from(bytes);
         }
         let skip = (offset - self.start) as usize;
         Ok(self.bytes.slice(skip..skip + size))

@@ -62,7 +62,8 @@ impl LogReader {
     /// # Errors
     /// Fails if the copy cannot be written. The log is then unchanged.
     pub fn rekey_step(&self) -> io::Result<Option<impl Future<Output = io::Result<()>> + use<>>> {
-        let (segments, rewriter) = (self.0.segments(), &self.0.rewriter);
+        let segments = self.0.segments();
+        let rewriter = &self.0.rewriter;
         let is_stale = |segment: &Arc<Segment>| segment.key_id() != rewriter.keys.active();
         let step = match segments.windows(2).find(|pair| is_stale(&pair[0])) {
             _ if segments.last().is_some_and(is_stale) => Rekey::StartSegment,
@@ -83,9 +84,11 @@ impl Rewriter {
 
     /// Writes a durable copy of `segment`, whose end is in the header of `next`.
     fn copy(&self, segment: &Segment, next: &Segment) -> io::Result<Segment> {
-        let (header, end) = (read_header(segment)?, read_header(next)?.previous);
+        let header = read_header(segment)?;
+        let end = read_header(next)?.previous;
         let end = end.ok_or_else(|| invalid_header(next))?.offset;
-        let (temp, cipher) = (copy_path(&segment.path), self.keys.new_cipher());
+        let temp = copy_path(&segment.path);
+        let cipher = self.keys.new_cipher();
         let header = Header { key: cipher.as_ref().map(|cipher| cipher.key()), ..header };
         let file = self.fs.create(&temp)?;
         let copy = Segment { sequence: segment.sequence, path: segment.path.clone(), file, cipher };
@@ -103,8 +106,11 @@ impl Rewriter {
             // Otherwise a crash could apply the rename to an earlier, failed copy of that name.
             self.fs.sync_dir(&self.dir)
         };
-        // If the removal fails too, the next start repeats it.
-        write().inspect_err(|_| drop(self.fs.remove(&temp)))?;
+        if let Err(error) = write() {
+            // If the removal fails too, the next start repeats it.
+            let _ = self.fs.remove(&temp);
+            return Err(error);
+        }
         Ok(copy)
     }
 }

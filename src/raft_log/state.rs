@@ -267,7 +267,8 @@ impl LogCore {
 
     /// Reads and verifies every entry record on disk, bypassing the cache.
     pub fn verify(&self) -> io::Result<()> {
-        let (mut next, end) = (0, self.lock().meta.next_index());
+        let mut next = 0;
+        let end = self.lock().meta.next_index();
         loop {
             let location = {
                 let inner = self.lock();

@@ -203,7 +203,8 @@ impl Writer {
 
     /// Puts a durable copy in the place of its segment, unless that has been retired meanwhile.
     fn replace(&mut self, copy: Arc<Segment>) -> io::Result<()> {
-        let (from, to) = (copy_path(&copy.path), copy.path.clone());
+        let from = copy_path(&copy.path);
+        let to = copy.path.clone();
         // The original keeps its key in use until the rename is durable.
         let Some(_original) = self.core.replace_segment(copy) else {
             return self.dir.fs.remove(&from);

@@ -25,7 +25,8 @@ use store::alarm::{Alarm, Alarms, Kind};
 
 /// Rejects operations that an active alarm forbids. As in etcd, this precedes the other checks.
 pub(super) fn check(alarms: &Alarms, operation: &Operation) -> Result<(), Rejection> {
-    let (is_corrupt, is_full) = (alarms.has(Kind::CORRUPT), alarms.has(Kind::NO_SPACE));
+    let is_corrupt = alarms.has(Kind::CORRUPT);
+    let is_full = alarms.has(Kind::NO_SPACE);
     // Fast path: avoids inspecting transactions.
     if !is_corrupt && !is_full {
         return Ok(());

@@ -202,14 +202,16 @@ fn subject(operation: &Operation) -> String {
         O::RoleAdd(role) => role.name.clone(),
         O::RoleDelete(role) => role.role.clone(),
         O::RoleGrantPermission(grant) => grant.perm.as_ref().map_or_else(String::new, |perm| {
-            let (kind, range) = (perm.perm_type().as_str_name(), range(&perm.key, &perm.range_end));
+            let kind = perm.perm_type().as_str_name();
+            let range = range(&perm.key, &perm.range_end);
             format!("{}: {kind} {range}", grant.name)
         }),
         O::RoleRevokePermission(revoke) => {
             format!("{}: {}", revoke.role, range(&revoke.key, &revoke.range_end))
         }
         O::Alarm(alarm) => {
-            let (action, kind) = (alarm.action().as_str_name(), alarm.alarm().as_str_name());
+            let action = alarm.action().as_str_name();
+            let kind = alarm.alarm().as_str_name();
             format!("{action} {kind} of {:x}", alarm.member_id)
         }
         O::ClusterVersionSet(set) => set.to.clone(),

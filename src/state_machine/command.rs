@@ -123,8 +123,9 @@ impl CommandInfo {
 
     /// For commands on the membership and cluster-wide settings.
     pub(super) const fn cluster(kind: Option<RequestKind>) -> Self {
-        let (scope, space, permission) =
-            (ApplyScope::Cluster, SpaceUse::Exempt, RequiredPermission::None);
+        let scope = ApplyScope::Cluster;
+        let space = SpaceUse::Exempt;
+        let permission = RequiredPermission::None;
         Self { kind, scope, space, permission, format: Format::FIRST }
     }
 }

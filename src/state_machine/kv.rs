@@ -107,7 +107,8 @@ pub(super) fn put(
 
 /// Writes a version with the metadata it has in another store.
 pub(super) fn put_kv(txn: &mut WriteTxn<'_, '_>, kv: KeyValue, prev: Option<Version>) {
-    let (old_lease, lease) = (prev.and_then(|prev| prev.lease), LeaseId::from_wire(kv.lease));
+    let old_lease = prev.and_then(|prev| prev.lease);
+    let lease = LeaseId::from_wire(kv.lease);
     reattach(txn, &kv.key, old_lease, lease);
     txn.put_kv(kv, prev);
 }
@@ -130,7 +131,8 @@ pub(super) fn delete_range(
 ) -> Result<DeleteRangeResponse, storage::Error> {
     let range = KeyRange::from_wire(request.key, request.range_end);
     let mut live = LiveKeys::new(txn.rows(), &range, txn.head().revision)?;
-    let (mut keys, mut prev_revs) = (KeyList::default(), Vec::new());
+    let mut keys = KeyList::default();
+    let mut prev_revs = Vec::new();
     while let Some(version) = live.step()? {
         keys.push(&live.borrow_key()?, version.lease);
         prev_revs.extend(request.prev_kv.then_some(version.rev));
@@ -150,8 +152,12 @@ pub(super) fn delete_all(txn: &mut WriteTxn<'_, '_>, keys: KeyList) {
     if keys.len() >= BULK_KEYS_MIN {
         return txn.delete_bulk(keys);
     }
-    keys.attached().for_each(|(lease, key)| lease::table::detach(txn.batch(), lease, key));
-    keys.iter().for_each(|key| txn.delete(Bytes::copy_from_slice(key)));
+    for (lease, key) in keys.attached() {
+        lease::table::detach(txn.batch(), lease, key);
+    }
+    for key in keys.iter() {
+        txn.delete(Bytes::copy_from_slice(key));
+    }
 }
 
 /// Deletes an existing key, and detaches it from its lease.

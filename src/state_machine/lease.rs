@@ -20,7 +20,8 @@ impl Replicated for LeaseGrantRequest {
         CommandInfo::store(RequestKind::LeaseGrant, SpaceUse::Grows, RequiredPermission::User);
 
     fn apply(self, State { batch, head, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
-        let (id, ttl_secs) = (LeaseId::from_wire(self.id), self.ttl);
+        let id = LeaseId::from_wire(self.id);
+        let ttl_secs = self.ttl;
         let id = id.ok_or(Rejection::Malformed("lease has no id"))?;
         match u64::try_from(ttl_secs) {
             Ok(secs) if secs > TTL_MAX.as_secs() => {

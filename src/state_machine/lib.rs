@@ -197,7 +197,8 @@ impl StateMachine {
     /// Like [`StateMachine::open`], and keeps `cache` up to date with the applied auth rules.
     pub fn open_with_cache(storage: Storage, cache: AuthCache) -> Result<Self, storage::Error> {
         let snapshot = storage.snapshot();
-        let (position, head) = (snapshot.position()?, Head::read(&snapshot)?);
+        let position = snapshot.position()?;
+        let head = Head::read(&snapshot)?;
         let alarms = Alarms::read(&snapshot)?;
         let rules = Arc::new(rbac::Rules::read(&snapshot)?);
         let standby = store::migration::standby(&snapshot)?;
@@ -248,7 +249,8 @@ impl StateMachine {
         entries: Vec<Entry>,
         limit: i64,
     ) -> Result<(Vec<ApplyResult>, Option<usize>), storage::Error> {
-        let (mut applied, mut entries) = (Vec::with_capacity(entries.len()), entries.into_iter());
+        let mut applied = Vec::with_capacity(entries.len());
+        let mut entries = entries.into_iter();
         while entries.len() > 0 {
             let written = applied.len();
             if !self.apply_batch(&mut entries, limit, &mut applied)? {
@@ -270,11 +272,16 @@ impl StateMachine {
     ) -> Result<bool, storage::Error> {
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
-        let (mut head, mut alarms, mut membership) = (self.head, self.alarms.clone(), None);
-        let (mut rules, mut standby) = (self.rules.clone(), self.standby.clone());
-        let (mut accounting, mut auditing) = (self.accounting.clone(), self.auditing);
+        let mut head = self.head;
+        let mut alarms = self.alarms.clone();
+        let mut membership = None;
+        let mut rules = self.rules.clone();
+        let mut standby = self.standby.clone();
+        let mut accounting = self.accounting.clone();
+        let mut auditing = self.auditing;
         let mut last = entries.as_slice()[0].id;
-        while let Some(entry) = (!batch.has_bulk_deletion()).then(|| entries.next()).flatten() {
+        while !batch.has_bulk_deletion() {
+            let Some(entry) = entries.next() else { break };
             last = entry.id;
             let meter = accounting.meter();
             let effects = match entry.payload {
@@ -314,7 +321,26 @@ impl StateMachine {
         accounting.store(&mut batch, head);
         auditing.store(&mut batch, &self.auditing);
         batch.put_applied(last);
-        membership.iter().for_each(|(id, members)| batch.put_membership(*id, members));
+        if let Some((id, members)) = &membership {
+            batch.put_membership(*id, members);
+        }
+        self.write(batch, rules)?;
+        self.head = head;
+        self.alarms = alarms;
+        self.standby = standby;
+        self.accounting = accounting;
+        self.auditing = auditing;
+        self.position.applied = Some(last);
+        self.position.membership = membership.or(self.position.membership.take());
+        Ok(true)
+    }
+
+    /// Writes `batch`. The cache holds no auth rules while they change.
+    fn write(
+        &mut self,
+        batch: storage::Batch<'_>,
+        rules: Arc<rbac::Rules>,
+    ) -> Result<(), storage::Error> {
         let new_rules = (!Arc::ptr_eq(&rules, &self.rules)).then_some(rules);
         if new_rules.is_some() {
             self.cache.invalidate();
@@ -324,11 +350,7 @@ impl StateMachine {
             self.cache.set(rules.clone());
             self.rules = rules;
         }
-        (self.head, self.alarms, self.standby) = (head, alarms, standby);
-        (self.accounting, self.auditing) = (accounting, auditing);
-        self.position.applied = Some(last);
-        self.position.membership = membership.or(self.position.membership.take());
-        Ok(true)
+        Ok(())
     }
 
     /// Returns whether this member skips `command` because it is a witness and stores no keys.

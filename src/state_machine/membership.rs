@@ -128,8 +128,10 @@ impl Replicated for ForceNewCluster {
         let member = self.member.filter(|member| member.id != 0);
         let member = member.ok_or(Rejection::Malformed("member has no id"))?;
         let recovery = self.recovery.as_ref().map(NewEpoch::from_wire).transpose()?;
-        let (members, id) = (Members::read(batch)?, MemberId(member.id));
-        let (origin, revision) = (Origin::ForcedRecovery.into(), head.revision.get());
+        let members = Members::read(batch)?;
+        let id = MemberId(member.id);
+        let origin = Origin::ForcedRecovery.into();
+        let revision = head.revision.get();
         let compaction = match recovery {
             Some(recovery) => recovery.begin(batch, head, (&members, id))?,
             None => {

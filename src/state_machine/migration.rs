@@ -113,7 +113,8 @@ impl Replicated for StageSet {
 
     fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let State { batch, head, rules, standby, index, .. } = state;
-        let (local, is_rollback) = (head.revision.get(), standby.stage() == Stage::FencedBack);
+        let local = head.revision.get();
+        let is_rollback = standby.stage() == Stage::FencedBack;
         let caught_up = match standby.prefix.is_empty() {
             true => self.revision == local,
             // The source's revision keeps advancing with writes outside the prefix.
@@ -141,10 +142,12 @@ impl Replicated for StageSet {
         }
         if changes_owner {
             standby.epoch = index;
-            (standby.moved_at, standby.moved_at_auth) = (self.revision, rules.state().revision);
+            standby.moved_at = self.revision;
+            standby.moved_at_auth = rules.state().revision;
         }
         standby.leaves_raised = self.leaves_raised && self.to() == Stage::Leaving;
-        (standby.stage, standby.version) = (self.to, index);
+        standby.stage = self.to;
+        standby.version = index;
         migration::put_standby(batch, standby);
         Ok(Effects::connections_changed())
     }

@@ -71,7 +71,8 @@ fn check_alarms(alarms: &Alarms) -> Result<(), Rejection> {
 
 fn apply_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects, ApplyError> {
     check_alarms(state.alarms)?;
-    let (head, all_keys) = (state.head.revision, state.standby.prefix.is_empty());
+    let head = state.head.revision;
+    let all_keys = state.standby.prefix.is_empty();
     let is_copying = state.standby.stage() == Stage::Copying || state.standby.copy.is_some();
     let before = Revision::from_wire(next.revision.saturating_sub(1))
         .filter(|before| *before >= head && before.get() - head.get() == next.skipped);
@@ -124,7 +125,9 @@ fn to_lease(lease: &MirroredLease) -> Option<Lease> {
 /// Emits no timer events: the leader loads the lease table when this cluster starts accepting
 /// writes.
 fn apply_leases(update: &MirroredLeases, batch: &mut Batch<'_>) -> Result<Effects, ApplyError> {
-    update.put.iter().filter_map(to_lease).for_each(|lease| lease::table::put(batch, &lease));
+    for lease in update.put.iter().filter_map(to_lease) {
+        lease::table::put(batch, &lease);
+    }
     for id in update.gone.iter().filter_map(|id| LeaseId::from_wire(*id)) {
         if lease::table::keys(batch, id)?.is_empty() {
             lease::table::remove(batch, id);
@@ -146,9 +149,15 @@ fn apply_users(
             changes.push(auth::Change::TokensRevoked(name));
         }
     }
-    auth::table::roles(batch)?.iter().for_each(|role| batch.delete(Table::Roles, &role.name));
-    source.users.iter().for_each(|user| auth::table::put_user(batch, user));
-    source.roles.iter().for_each(|role| auth::table::put_role(batch, role));
+    for role in auth::table::roles(batch)?.iter() {
+        batch.delete(Table::Roles, &role.name);
+    }
+    for user in source.users.iter() {
+        auth::table::put_user(batch, user);
+    }
+    for role in source.roles.iter() {
+        auth::table::put_role(batch, role);
+    }
     auth::table::State { enabled: source.enabled, revision: source.revision }.put(batch);
     match (rules.state().enabled, source.enabled) {
         (false, true) => changes.push(auth::Change::Enabled),

@@ -149,7 +149,8 @@ impl<'a> Authorizer<'a> {
         if self.rules.check_root(self.caller).is_ok() {
             return Ok(());
         }
-        let (mut from, mut seeks) = (Bytes::new(), 0);
+        let mut from = Bytes::new();
+        let mut seeks = 0;
         while let Some((start, end)) = self.rules.next_denied(self.caller, access, from) {
             seeks += 1;
             let end = end.filter(|_| seeks <= BOUNDED_SEEKS);

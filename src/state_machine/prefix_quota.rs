@@ -89,7 +89,9 @@ impl<'a> Changes<'a> {
         for (limit, before) in limits.iter().zip(&usage.prefixes) {
             let puts = || self.puts.iter().filter(|put| covers(limit, &put.key));
             let mut after = *before;
-            puts().for_each(|put| add(&mut after, put.key.len() + put.value.len()));
+            for put in puts() {
+                add(&mut after, put.key.len() + put.value.len());
+            }
             // Read the existing values only if this upper bound exceeds the quota.
             if exceeded(limit, *before, after, true).is_none() {
                 continue;
@@ -107,7 +109,9 @@ impl<'a> Changes<'a> {
                 deleted = Some(self.freed_sizes(rows, rev)?);
             }
             let freed = deleted.iter().flatten().filter(|(key, _)| covers(limit, key));
-            freed.for_each(|(_, bytes)| remove(&mut after, *bytes));
+            for (_, bytes) in freed {
+                remove(&mut after, *bytes);
+            }
             if let Some(amount) = exceeded(limit, *before, after, creates) {
                 return Ok(Some(Rejection::QuotaExceeded { prefix: limit.prefix.clone(), amount }));
             }
@@ -220,7 +224,8 @@ pub(super) fn catch_up(
     mut usage: LimitUsage,
 ) -> Result<Option<LimitUsage>, mvcc::Error> {
     let Ok(counted_at) = head.resolve(usage.revision) else { return Ok(None) };
-    let (mut from, ranges) = (counted_at.next(), limits.iter().map(range).collect::<Vec<_>>());
+    let mut from = counted_at.next();
+    let ranges = limits.iter().map(range).collect::<Vec<_>>();
     while from <= head.revision {
         let changes;
         (changes, from) = mvcc::history(rows, head, &ranges, from, HISTORY_BYTES)?;

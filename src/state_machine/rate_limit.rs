@@ -74,7 +74,8 @@ impl Accounting {
     /// Persists the usage in the same batch as the changes that produced it.
     pub(super) fn store(&mut self, batch: &mut Batch<'_>, head: Head) {
         if !self.config.limits().is_empty() {
-            (self.usage.revision, self.usage.version) = (head.revision.get(), self.config.version);
+            self.usage.revision = head.revision.get();
+            self.usage.version = self.config.version;
             prefix_quota::store(batch, &self.usage);
         }
     }

@@ -24,7 +24,8 @@ pub(super) struct NewEpoch {
 
 impl NewEpoch {
     pub(super) fn from_wire(recovery: &Recovery) -> Result<NewEpoch, Rejection> {
-        let (cluster, revision) = (recovery.cluster_id, Revision::from_wire(recovery.revision));
+        let cluster = recovery.cluster_id;
+        let revision = Revision::from_wire(recovery.revision);
         match revision.filter(|_| cluster != 0) {
             Some(revision) => Ok(NewEpoch { cluster: ClusterId(cluster), revision }),
             None => Err(Rejection::Malformed("recovery has no id or revision")),

@@ -70,7 +70,8 @@ impl WriteSet {
                     }
                 }
                 Some(Request::RequestDeleteRange(request)) => {
-                    let (key, range_end) = (request.key.clone(), request.range_end.clone());
+                    let key = request.key.clone();
+                    let range_end = request.range_end.clone();
                     self.deletes.push(KeyRange::from_wire(key, range_end));
                 }
                 Some(Request::RequestTxn(txn)) => {

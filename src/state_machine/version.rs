@@ -61,7 +61,8 @@ impl Replicated for FormatSet {
         CommandInfo { format: Format::MIGRATION, ..CommandInfo::cluster(None) };
 
     fn apply(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, ApplyError> {
-        let (members, to) = (Members::read(batch)?, Format::from_wire(self.to));
+        let members = Members::read(batch)?;
+        let to = Format::from_wire(self.to);
         let all_confirmed = members.rows.iter().all(|row| self.members.contains(&row.member.id));
         if !all_confirmed || to <= members.format {
             return Err(membership::Rejection::FormatUnconfirmed.into());

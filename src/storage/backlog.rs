@@ -126,7 +126,9 @@ impl Generation {
     pub(super) fn enqueue(&self, layers: Vec<Arc<Layer>>) -> Result<(), Error> {
         let can_defer = {
             let mut queue = self.backlog.queue();
-            layers.into_iter().for_each(|layer| queue.push(layer));
+            for layer in layers {
+                queue.push(layer);
+            }
             queue.failure.is_none()
                 && queue.bytes <= QUEUED_BYTES_MAX
                 && queue.layers.len() <= LAYERS_MAX
@@ -143,15 +145,21 @@ impl Generation {
         let _writing = self.backlog.write_lock.lock().expect("lock poisoned");
         let layers = {
             let mut queue = self.backlog.queue();
-            queue.failure.clone().map_or(Ok(()), Err)?;
-            (queue.writing, queue.bytes) = (queue.layers.len(), 0);
+            if let Some(error) = &queue.failure {
+                return Err(error.clone());
+            }
+            queue.writing = queue.layers.len();
+            queue.bytes = 0;
             queue.layers.clone()
         };
         if layers.is_empty() {
             return Ok(());
         }
         let written = self.write_rows(0, layers.iter().flat_map(|layer| layer.rows_from(&[])));
-        written.inspect_err(|error| self.backlog.queue().failure = Some(error.clone()))?;
+        if let Err(error) = written {
+            self.backlog.queue().failure = Some(error.clone());
+            return Err(error);
+        }
         for layer in &layers {
             let Layer::Deletion(deletion) = &**layer else { continue };
             for key in deletion.keys().iter() {
@@ -175,7 +183,8 @@ impl Storage {
     /// Lets batches with bulk deletions return before they are in RocksDB. Returns the task that
     /// writes them, which ends only after a failure. The next batch then reports that failure.
     pub fn backlog_task(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (storage, task) = (self.clone(), self.inner.engine.backlog_task.clone());
+        let storage = self.clone();
+        let task = self.inner.engine.backlog_task.clone();
         task.exists.store(true, Ordering::Relaxed);
         async move {
             loop {

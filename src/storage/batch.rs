@@ -48,7 +48,9 @@ struct LastSeek {
 
 impl<'a> Batch<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Batch<'a> {
-        let (changes, key_changes, version_changes) = (Overlay::new(), Vec::new(), Vec::new());
+        let changes = Overlay::new();
+        let key_changes = Vec::new();
+        let version_changes = Vec::new();
         let (uncounted_up_to, seek) = Default::default();
         let layers = snapshot.layers().to_vec();
         Batch { snapshot, layers, changes, key_changes, uncounted_up_to, version_changes, seek }
@@ -179,7 +181,8 @@ impl<'a> Batch<'a> {
 
 impl Rows for Batch<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let (full, own) = (table.key(key), &self.layers[self.snapshot.layers().len()..]);
+        let full = table.key(key);
+        let own = &self.layers[self.snapshot.layers().len()..];
         match self.changes.get(&full).cloned().or_else(|| layer::get(own, &full)) {
             Some(pending) => Ok(pending),
             None => self.snapshot.get(table, key),

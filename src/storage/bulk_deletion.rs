@@ -84,7 +84,8 @@ impl BulkDeletion {
     /// Returns the rows at or after the full key `from`.
     pub(super) fn rows_from(&self, from: &[u8]) -> impl Iterator<Item = Row> + use<'_> {
         let count = 2 * self.keys.len() + self.keys.leases.len();
-        let (mut low, mut high) = (0, count);
+        let mut low = 0;
+        let mut high = count;
         while low < high {
             let middle = low.midpoint(high);
             match self.row(middle).0.as_slice() < from {
@@ -101,8 +102,10 @@ impl BulkDeletion {
             let (lease, i) = self.keys.leases[attached];
             return (Table::LeaseKeys.key(&tables::attachment_key(lease, self.keys.key(i))), None);
         }
-        let (i, main) = (position % count, self.first.main);
-        let (key, sub) = (self.keys.key(i), self.first.sub + i as i64);
+        let i = position % count;
+        let main = self.first.main;
+        let key = self.keys.key(i);
+        let sub = self.first.sub + i as i64;
         if position < count {
             let row = (self.encode_tombstone)(Bytes::copy_from_slice(key));
             (

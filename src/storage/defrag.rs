@@ -79,7 +79,8 @@ fn has_space(dir: &Path, bytes: u64) -> bool {
 fn split_keys(mut files: Vec<LiveFile>, family: &str, step_bytes: u64) -> Vec<Vec<u8>> {
     files.retain(|file| file.column_family_name == family);
     files.sort_by(|a, b| a.end_key.cmp(&b.end_key));
-    let (mut ends, mut bytes) = (Vec::new(), 0);
+    let mut ends = Vec::new();
+    let mut bytes = 0;
     for file in files {
         bytes += file.size as u64;
         if bytes >= step_bytes {

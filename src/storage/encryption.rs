@@ -102,7 +102,8 @@ impl Storage {
             options.set_exclusive_manual_compaction(false);
             options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
             let family = column_families::handle(&generation.db, &table.column_family_name);
-            let (start, end) = (table.start_key.as_ref(), table.end_key.as_ref());
+            let start = table.start_key.as_ref();
+            let end = table.end_key.as_ref();
             generation.db.compact_range_cf_opt(family, start, end, &options);
             return generation.check_background().map(|()| true);
         }

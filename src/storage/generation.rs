@@ -126,7 +126,8 @@ impl Generation {
         let mut size = BatchSize::default();
         let mut batch = WriteBatch::with_capacity_bytes(ROW_OVERHEAD_BYTES + capacity);
         for (key, value) in rows {
-            let (key, value) = (key.as_ref(), value.as_ref().map(AsRef::as_ref));
+            let key = key.as_ref();
+            let value = value.as_ref().map(AsRef::as_ref);
             size.add(key, value.map_or(0, |value| key.len() + value.len()));
             match value {
                 Some(value) => batch.put_cf(self.family(key), key, value),
@@ -202,12 +203,13 @@ impl Generation {
     pub(super) fn set_auto_compaction(&self, enabled: bool) -> Result<(), Error> {
         let mut auto_compact = self.auto_compact.lock().unwrap_or_else(PoisonError::into_inner);
         // Setting an option writes an OPTIONS file, so skip it if nothing changes.
-        if auto_compact.replace(enabled) == Some(enabled) {
+        if *auto_compact == Some(enabled) {
             return Ok(());
         }
         let result =
             self.set_option("disable_auto_compactions", if enabled { "false" } else { "true" });
-        result.inspect_err(|_| *auto_compact = None)
+        *auto_compact = result.is_ok().then_some(enabled);
+        result
     }
 
     /// Sets the memtable size, unless it is already in effect.
@@ -239,7 +241,8 @@ impl Generation {
 
     /// Writes the row that holds the row format.
     pub(super) fn write_format(&self) -> Result<(), Error> {
-        let (key, format) = (Table::Meta.key(&MetaKey::Format.key()), FORMAT.to_be_bytes());
+        let key = Table::Meta.key(&MetaKey::Format.key());
+        let format = FORMAT.to_be_bytes();
         self.write([(key.as_slice(), Some(format.as_slice()))].into_iter())
     }
 

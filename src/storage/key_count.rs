@@ -88,7 +88,9 @@ impl KeyCountCache {
     pub fn insert(&self, range: &KeyRange, rev: Revision, mut scanned: RangeBoundaries) {
         let mut inner = self.lock();
         let Some(changes) = inner.changes_after(rev, range) else { return };
-        changes.for_each(|change| scanned.add(&change.key, change.delta));
+        for change in changes {
+            scanned.add(&change.key, change.delta);
+        }
         inner.bounds.replace(range, scanned);
     }
 

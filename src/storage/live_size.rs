@@ -54,8 +54,10 @@ impl Snapshot {
     /// # Errors
     /// Fails if the store cannot be read, or the read is cancelled.
     pub fn measure_live_size(&self) -> Result<bool, Error> {
-        let (generation, start) = (self.generation(), Instant::now());
-        let (live, size) = (&generation.accounting.live, generation.sizes().in_use);
+        let generation = self.generation();
+        let start = Instant::now();
+        let live = &generation.accounting.live;
+        let size = generation.sizes().in_use;
         let has_deletions = generation.accounting.has_deletions(generation.stats());
         let written = {
             let mut state = live.lock();
@@ -72,7 +74,8 @@ impl Snapshot {
         let mut state = live.lock();
         // Of concurrent scans, the one that started last counts.
         if state.started <= Some(start) {
-            (state.measured, state.started) = (Some((bytes, written)), Some(start));
+            state.measured = Some((bytes, written));
+            state.started = Some(start);
             state.next_scan = Some(start + start.elapsed().saturating_sub(SHORT_SCAN) * DIVISOR);
         }
         Ok(true)

@@ -81,7 +81,8 @@ impl<'a> Lookups<'a> {
     ) -> Lookups<'a> {
         let mut options = snapshot.options();
         options.fill_cache(caching == Caching::Fill);
-        let (key, arena) = (table.key(&[]), Arena::default());
+        let key = table.key(&[]);
+        let arena = Arena::default();
         let iter = DbIterator::new(snapshot, caching, Some(UpperBound::Table.key(table)));
         Lookups {
             snapshot,
@@ -111,7 +112,8 @@ impl<'a> Lookups<'a> {
         if let Some(row) = self.get_nearby(locality) {
             return Ok(Some(row));
         }
-        let (generation, key) = (self.snapshot.generation(), &self.key);
+        let generation = self.snapshot.generation();
+        let key = &self.key;
         let row = generation.db.get_pinned_cf_opt(generation.family(key), key, &self.options);
         Ok(row.map_err(engine_error)?.map(|row| self.arena.copy(&row)))
     }

@@ -59,7 +59,8 @@ impl Storage {
     /// # Errors
     /// Fails if RocksDB cannot save its options. The caches are resized regardless.
     pub fn set_memory_budget(&self, budget: MemoryBudget) -> Result<(), Error> {
-        let (generation, tuning) = (self.inner.current.load_full(), &self.inner.engine.tuning);
+        let generation = self.inner.current.load_full();
+        let tuning = &self.inner.engine.tuning;
         let caches = usize::try_from(budget.read_cache_bytes()).unwrap_or(usize::MAX);
         let used = generation.versions.resize(caches / 3 * 2);
         tuning.resize_block_cache(caches.saturating_sub(used));

@@ -78,9 +78,16 @@ impl<'a> RawIterator<'a> {
                 Some(_) | None => {}
             }
             let next = next.clone();
-            self.heads.retain_mut(|(head, rest)| {
-                head.0 != next.0 || rest.next().map(|row| *head = row).is_some()
-            });
+            for i in (0..self.heads.len()).rev() {
+                let (head, rest) = &mut self.heads[i];
+                if head.0 != next.0 {
+                    continue;
+                }
+                match rest.next() {
+                    Some(row) => *head = row,
+                    None => drop(self.heads.remove(i)),
+                }
+            }
             if next.1.is_some() {
                 return Some(next);
             }

@@ -182,7 +182,8 @@ impl WriteHistory {
 
 /// Interpolates linearly between two samples to the point where `all` rows had been written.
 fn interpolate(before: Totals, after: Totals, all: u64) -> Totals {
-    let (done, span) = (all.saturating_sub(before.all), after.all.saturating_sub(before.all));
+    let done = all.saturating_sub(before.all);
+    let span = after.all.saturating_sub(before.all);
     let part = |from: u64, to: u64| {
         let whole = u128::from(to.saturating_sub(from));
         let part = whole * u128::from(done.min(span)) / u128::from(span.max(1));

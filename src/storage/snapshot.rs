@@ -176,7 +176,8 @@ impl Snapshot {
     }
 
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let (generation, key) = (self.generation(), table.key(key));
+        let generation = self.generation();
+        let key = table.key(key);
         if let Some(row) = layer::get(self.layers(), &key) {
             return Ok(row);
         }

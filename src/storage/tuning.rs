@@ -119,7 +119,8 @@ impl Tuning {
         // About 10 bits per key of a full memtable, so that lookups of absent keys skip it.
         options.set_memtable_prefix_bloom_ratio(0.01);
         // The first levels are rewritten soon, so compressing them costs more than it saves.
-        let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
+        let none = DBCompressionType::None;
+        let lz4 = DBCompressionType::Lz4;
         options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
         if format == Format::Two {
             // This column family holds no user values. Its base level is rewritten every 4 flushes,

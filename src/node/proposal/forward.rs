@@ -126,13 +126,16 @@ impl ProposalForwarder {
             let Some(sent) = self.pending.mark_sent(&ids, term, leader) else {
                 return self.resolve_all(&ids, None, || ProposalOutcome::NotProposed);
             };
-            let (epoch, connection) = (self.pending.epoch(), sent.conn_epoch);
+            let epoch = self.pending.epoch();
+            let connection = sent.conn_epoch;
             let applied = Some(self.leader.applied_index());
             let once = ProposeOnce { propose: Some(propose), term, epoch, connection, applied };
             (Some(sent), self.leader.call_member(leader, once, timeout).await)
         };
         if let Err(error) = &result {
-            spans.iter().for_each(|span| traces::set_failed(span, &error.to_string()));
+            for span in spans.iter() {
+                traces::set_failed(span, &error.to_string());
+            }
         }
         match result {
             Ok(Some(reply)) => self.resolve(&ids, sent, &reply),
@@ -157,7 +160,9 @@ impl ProposalForwarder {
             return self.resolve_all(ids, sent, || ProposalOutcome::Overloaded);
         }
         let resolve = |positions: &[u32], outcome: fn() -> ProposalOutcome| {
-            ids_at(ids, positions).for_each(|id| self.pending.resolve(id, sent, outcome()));
+            for id in ids_at(ids, positions) {
+                self.pending.resolve(id, sent, outcome());
+            }
         };
         resolve(&reply.refused, || ProposalOutcome::NotProposed);
         match sent {
@@ -169,7 +174,9 @@ impl ProposalForwarder {
     }
 
     fn resolve_all(&self, ids: &[u64], sent: Option<SendEpoch>, outcome: fn() -> ProposalOutcome) {
-        ids.iter().for_each(|id| self.pending.resolve(*id, sent, outcome()));
+        for id in ids.iter() {
+            self.pending.resolve(*id, sent, outcome());
+        }
     }
 
     /// Handles the loss of the connection that carried `ids`. The leader may have received them.

@@ -170,7 +170,9 @@ impl PendingProposals {
     pub(crate) fn advance_conn_epoch(&self, conn_epoch: u64) -> bool {
         let mut state = self.lock();
         let is_current = state.conn_epoch == conn_epoch;
-        state.conn_epoch += u64::from(is_current);
+        if is_current {
+            state.conn_epoch += 1;
+        }
         is_current
     }
 

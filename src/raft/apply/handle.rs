@@ -59,7 +59,8 @@ impl Applier {
         snapshots: OutgoingSnapshots,
     ) -> (ApplyHandle, impl Future<Output = ()> + Send + 'static) {
         let (jobs, rx) = mpsc::channel(JOBS_MAX);
-        let (storage, formats) = (self.storage.clone(), self.formats.clone());
+        let storage = self.storage.clone();
+        let formats = self.formats.clone();
         let applier = Arc::new(Mutex::new(self));
         let inline = InlineApplier::new(Arc::downgrade(&applier));
         let handle = ApplyHandle { jobs, inline, storage, log, snapshots, formats, _token: None };
@@ -111,7 +112,9 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
     {
         let mut reloader = Reloader::default();
         loop {
-            let (mut batch, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut responders = Vec::new();
+            let mut bytes = 0;
             while batch.len() < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_MAX {
                 let Some(next) = entries.next().await else { break };
                 let (entry, responder) = next?;

@@ -63,7 +63,8 @@ impl ContactHistory {
         };
         let gap = now - std::mem::replace(last, now);
         if self.since.is_none_or(|since| now - since >= WINDOW) {
-            (self.since, self.prev_max_gap) = (Some(now), std::mem::take(&mut self.max_gap));
+            self.since = Some(now);
+            self.prev_max_gap = std::mem::take(&mut self.max_gap);
         }
         if gap < election {
             self.max_gap = self.max_gap.max(gap);
@@ -85,14 +86,15 @@ impl FailureDetector {
     /// Suspects a leader that has been silent for the timeout, counted from `resumed` at the
     /// earliest. Returns the timeout and when it can next expire.
     fn check(&self, heartbeat: Duration, resumed: Instant) -> (Duration, Instant) {
-        let (history, now) = (self.history(), Instant::now());
+        let history = self.history();
+        let now = Instant::now();
         let timeout = history.timeout(heartbeat);
         if let Some((leader, contact)) = history.leader {
             let expiry = contact.max(resumed) + timeout;
             if expiry > now {
                 return (timeout, expiry);
             }
-            self.suspect.send_if_modified(|suspect| suspect.replace(leader) != Some(leader));
+            self.suspect.send_if_changed(Some(leader));
         }
         (timeout, now + timeout)
     }
@@ -107,22 +109,25 @@ impl FailureDetector {
 impl Raft {
     /// Records a message from `leader`.
     pub(crate) fn record_contact(&self, leader: Vote) {
-        let (detector, election) = (&self.0.detector, self.timing().election);
+        let detector = &self.0.detector;
+        let election = self.timing().election;
         let mut history = detector.history();
         history.record(leader, Instant::now(), election);
         if history.leader.is_some_and(|(latest, _)| latest == leader) {
-            detector.suspect.send_if_modified(|suspect| suspect.take().is_some());
+            detector.suspect.send_if_changed(None);
         }
     }
 
     /// Runs the failure detector until Raft stops.
     pub async fn run_failure_detector(self) {
-        let (detector, mut resumed) = (&self.0.detector, Instant::now());
+        let detector = &self.0.detector;
+        let mut resumed = Instant::now();
         while !self.is_stopped() {
             let (timeout, expiry) = detector.check(self.timing().heartbeat, resumed);
             // Wake shortly before the expiry too, to notice a pause that ends near it. While the
             // leader is healthy, a tick that other jobs share usually comes first.
-            let (now, early) = (Instant::now(), expiry - timeout * 2 / PAUSE_DIVISOR);
+            let now = Instant::now();
+            let early = expiry - timeout * 2 / PAUSE_DIVISOR;
             let tick = self.ticks().after(now, self.timing().election / 4);
             let deadline = tick.min(if early > now { early } else { expiry });
             sleep_until(deadline).await;

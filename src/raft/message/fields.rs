@@ -112,7 +112,8 @@ impl Reader {
     }
 
     fn append(&mut self, traces: Vec<(u32, TraceContext)>) -> Result<AppendRequest, Error> {
-        let (vote, prev) = (self.vote()?, self.optional_log_id()?);
+        let vote = self.vote()?;
+        let prev = self.optional_log_id()?;
         let commit = self.optional_log_id()?;
         let mut entries = Vec::new();
         while self.0.has_remaining() {

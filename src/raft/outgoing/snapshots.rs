@@ -54,7 +54,8 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         self.network.ballot.take(start.vote, self.to);
         let _guard = self.network.snapshots.begin_send();
         let timer = METRICS.snapshots.sent.begin(self.to);
-        let (last, header) = (start.last, (outgoing.id, start));
+        let last = start.last;
+        let header = (outgoing.id, start);
         let store = outgoing.store.clone();
         let chunks = move |progress| read_chunks(store, scope, progress);
         let NetworkFactory { peers, snapshots, .. } = &self.network;

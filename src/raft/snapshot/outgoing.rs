@@ -58,7 +58,8 @@ struct InterruptedSend {
 impl OutgoingSnapshots {
     /// `seed` must be random and different on each start.
     pub(crate) fn new(seed: u64) -> OutgoingSnapshots {
-        let (next_id, sending) = (AtomicU64::new(seed), AtomicUsize::new(0));
+        let next_id = AtomicU64::new(seed);
+        let sending = AtomicUsize::new(0);
         OutgoingSnapshots(Arc::new(Inner { next_id, sending, interrupted: Mutex::default() }))
     }
 

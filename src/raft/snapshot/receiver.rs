@@ -49,7 +49,8 @@ impl SnapshotReceiver {
         from: MemberId,
         transfer: IncomingSnapshot,
     ) -> Result<Import, String> {
-        let (this, id) = (self.clone(), (from, transfer.id));
+        let this = self.clone();
+        let id = (from, transfer.id);
         // Use a separate task: this future may be dropped with its connection in the middle of a
         // chunk write.
         let task = tokio::spawn(async move { this.run(id, transfer).await });

@@ -57,7 +57,8 @@ pub(super) async fn run(
                     if half_open.len() >= HALF_OPEN_MAX {
                         half_open.pop_first().inspect(|(_, oldest)| oldest.abort());
                     }
-                    let (id, handler) = (next_id, Arc::clone(&handler));
+                    let id = next_id;
+                    let handler = Arc::clone(&handler);
                     let inner = Arc::clone(&inner);
                     let task = handshakes.spawn(async move {
                         (id, establish(&inner, stream, from, tls, &*handler).await)
@@ -119,7 +120,8 @@ async fn establish(
 /// Logs a failed TLS handshake with etcd's message.
 fn log_rejected(inner: &Inner, from: Option<SocketAddr>, error: &io::Error) {
     const MESSAGE: &str = "rejected connection on peer endpoint";
-    let (remote_addr, reason) = (format_addr(from), tls::go_error(error));
+    let remote_addr = format_addr(from);
+    let reason = tls::go_error(error);
     // A port scan or a load balancer health check.
     if error.kind() == io::ErrorKind::UnexpectedEof {
         debug!(remote_addr, error = reason, "{MESSAGE}");

@@ -42,7 +42,8 @@ impl Addresses {
 
     /// Returns the preferred address, if any, followed by the advertised ones.
     pub(super) fn primary(&self) -> Vec<PeerUrl> {
-        let (preferred, advertised) = (self.unadvertised(&self.preferred), self.advertised.load());
+        let preferred = self.unadvertised(&self.preferred);
+        let advertised = self.advertised.load();
         let advertised = advertised.iter().filter(|url| preferred.as_ref() != Some(url));
         preferred.iter().chain(advertised).cloned().collect()
     }
@@ -50,7 +51,8 @@ impl Addresses {
     /// Returns the fallback and reported addresses that are not in [`Addresses::primary`].
     pub(super) fn secondary(&self) -> Vec<PeerUrl> {
         let primary = self.primary();
-        let (fallback, reported) = (self.fallback.load(), self.reported.load());
+        let fallback = self.fallback.load();
+        let reported = self.reported.load();
         let reported = reported.iter().filter(|url| !fallback.contains(url));
         fallback.iter().chain(reported).filter(|url| !primary.contains(url)).cloned().collect()
     }

@@ -78,7 +78,8 @@ pub(super) struct ControlLane {
 impl ControlLane {
     /// Runs until all request senders are dropped.
     pub(super) async fn run(mut self) {
-        let (mut dedup, mut failures) = (LogDeduplicator::default(), 0);
+        let mut dedup = LogDeduplicator::default();
+        let mut failures = 0;
         while !self.queue.is_closed() {
             match self.dial(failures >= SEARCH_AFTER).await {
                 Ok(wire) => {
@@ -151,7 +152,8 @@ impl ControlLane {
         let round_trip = self.dialer.metrics.round_trip.clone();
         let mut inflight = Inflight { requests: BTreeMap::new(), next_id: 1, round_trip };
         let mut ping_sent: Option<Instant> = None;
-        let (mut idle_ticks, mut ping_ticks) = (0, 0);
+        let mut idle_ticks = 0;
+        let mut ping_ticks = 0;
         let mut tick = std::pin::pin!(sleep_until(Instant::now()));
         let cause = loop {
             tokio::select! {
@@ -193,7 +195,8 @@ impl ControlLane {
                         break wire::Error::IdleTimeout;
                     } else if ping_ticks >= PING_AFTER && ping_sent.is_none() {
                         writer.put(0, &Message::Ping);
-                        (ping_sent, ping_ticks) = (Some(Instant::now()), 0);
+                        ping_sent = Some(Instant::now());
+                        ping_ticks = 0;
                     }
                 }
             }

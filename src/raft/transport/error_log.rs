@@ -51,7 +51,8 @@ impl LogDeduplicator {
 
     /// Returns whether `reason` should be logged now, and if so records it as logged.
     pub(super) fn should_log(&mut self, reason: &str) -> bool {
-        let (now, reason) = (Instant::now(), dedup_key(reason));
+        let now = Instant::now();
+        let reason = dedup_key(reason);
         self.0.retain(|(logged_at, _)| now - *logged_at < REPEAT_INTERVAL);
         if self.0.iter().any(|(_, logged)| *logged == reason) {
             return false;

@@ -151,7 +151,8 @@ pub fn sniff(received: &mut BytesMut) -> Preface {
         return Preface::Incomplete;
     }
     let mut prefix = &received[MAGIC.len()..];
-    let (format, length) = (prefix.get_u16_le(), usize::from(prefix.get_u16_le()));
+    let format = prefix.get_u16_le();
+    let length = usize::from(prefix.get_u16_le());
     if length > BODY_BYTES_MAX {
         return Preface::Invalid;
     }
@@ -239,7 +240,8 @@ impl HelloReply {
         stream.read_exact(&mut buf).await?;
         let mut fields = buf.strip_prefix(MAGIC).ok_or_else(|| bad("not a peer port"))?;
         let format = fields.get_u16_le();
-        let (code, incarnation) = (fields.get_u8(), fields.get_u64_le());
+        let code = fields.get_u8();
+        let incarnation = fields.get_u64_le();
         let length = usize::from(fields.get_u16_le());
         if length > REASON_BYTES_MAX {
             return Err(bad("handshake reply is too long"));

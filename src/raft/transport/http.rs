@@ -137,7 +137,8 @@ fn render(path: &str, cluster: ClusterId, handler: &dyn Handler) -> Option<Strin
             Some(Claim { stand: AdoptionVote::Won, ..Claim::default() }.to_json())
         }
         peer_state::PATH => {
-            let (listed, initial) = (handler.members(), handler.initial_members());
+            let listed = handler.members();
+            let initial = handler.initial_members();
             let is_bootstrapping = listed.is_empty();
             let members = if is_bootstrapping { initial } else { listed };
             Some(PeerState::Running { cluster: cluster.0, members, is_bootstrapping }.to_json())

@@ -155,7 +155,8 @@ impl Lane {
     async fn drive(&mut self, wire: Wire) -> wire::Error {
         let Wire { mut reader, mut writer } = wire;
         let mut current = StreamState { stream_id: 0, active: None };
-        let (mut idle_ticks, mut quiet_ticks) = (0, 0);
+        let mut idle_ticks = 0;
+        let mut quiet_ticks = 0;
         let mut tick = std::pin::pin!(sleep_until(Instant::now()));
         let reason = loop {
             tokio::select! {

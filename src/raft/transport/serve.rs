@@ -62,7 +62,8 @@ pub(super) async fn control(
     idle: &IdleTimeout,
 ) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
-    let (mut handlers, mut delay) = (FuturesUnordered::new(), ReplyDelay::new(idle));
+    let mut handlers = FuturesUnordered::new();
+    let mut delay = ReplyDelay::new(idle);
     loop {
         tokio::select! {
             received = reader.next(), if writer.has_capacity() => match received? {
@@ -131,7 +132,8 @@ async fn replication(
 ) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
     let mut current: Option<AppendStream<'_>> = None;
-    let (mut delay, mut acknowledged) = (ReplyDelay::new(idle), None);
+    let mut delay = ReplyDelay::new(idle);
+    let mut acknowledged = None;
     loop {
         tokio::select! {
             // Replies that are ready together share a write. The window bounds their number.

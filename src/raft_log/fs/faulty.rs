@@ -153,7 +153,9 @@ impl FaultyFs {
     pub fn fork(&self) -> FaultyFs {
         let disk = self.disk();
         let mut fork = disk.clone();
-        fork.inodes.values_mut().for_each(|inode| inode.handles = 0);
+        for inode in fork.inodes.values_mut() {
+            inode.handles = 0;
+        }
         FaultyFs(Arc::new(Mutex::new(fork)))
     }
 
@@ -275,7 +277,8 @@ impl File for Handle {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let disk = &mut *self.disk.disk();
         let result = disk.begin_op();
-        let (torn, mut rng) = (disk.torn, disk.rng);
+        let torn = disk.torn;
+        let mut rng = disk.rng;
         let inode = self.inode(disk)?;
         if torn {
             inode.write_torn(bytes, offset as usize, &mut rng);
@@ -456,8 +459,8 @@ impl Inode {
             let mut image = original;
             image.resize(SECTOR_BYTES, 0);
             for (offset, bytes) in &overlapping[..kept] {
-                let (from, to) =
-                    ((*offset).max(range.start), (offset + bytes.len()).min(range.end));
+                let from = (*offset).max(range.start);
+                let to = (offset + bytes.len()).min(range.end);
                 image[from - range.start..to - range.start]
                     .copy_from_slice(&bytes[from - offset..to - offset]);
             }

@@ -48,8 +48,10 @@ pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, App
         transfer::put_decoded(batch, raw, &kv);
         copy.newest = copy.newest.max(raw.rev.main.get());
     }
-    (copy.attempt, copy.parts) = (part.attempt, part.number + 1);
-    (copy.complete, copy.floor) = (copy.complete.max(part.complete), copy.floor.max(part.floor));
+    copy.attempt = part.attempt;
+    copy.parts = part.number + 1;
+    copy.complete = copy.complete.max(part.complete);
+    copy.floor = copy.floor.max(part.floor);
     standby.copy = Some(copy);
     migration::put_standby(batch, standby);
     Ok(Effects::done())
@@ -75,7 +77,8 @@ pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, ApplyE
     batch.reset_counts(revision);
     standby.copy = None;
     if standby.stage() == Stage::Copying {
-        (standby.stage, standby.version) = (Stage::Following.into(), index);
+        standby.stage = Stage::Following.into();
+        standby.version = index;
     }
     migration::put_standby(batch, standby);
     let effects = apply_users(auth, batch, rules)?;

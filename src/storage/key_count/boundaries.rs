@@ -68,8 +68,11 @@ impl RangeBoundaries {
         let Some((start, end)) = endpoints(range) else {
             return (0, vec![CountGap { range: range.clone(), aligned: false }]);
         };
-        let (mut cached, mut gaps) = (0, Vec::new());
-        let (mut from, mut keys, mut aligned) = (start, None, false);
+        let mut cached = 0;
+        let mut gaps = Vec::new();
+        let mut from = start;
+        let mut keys = None;
+        let mut aligned = false;
         let inside = (Included(start), end.map_or(Unbounded, Included));
         for (bound, count) in self.counts.range::<Bytes, _>(inside) {
             match keys {
@@ -80,7 +83,9 @@ impl RangeBoundaries {
                     gaps.push(CountGap { range, aligned });
                 }
             }
-            (from, keys, aligned) = (bound, *count, true);
+            from = bound;
+            keys = *count;
+            aligned = true;
         }
         match (end, keys) {
             (Some(end), _) if end == from => {}
@@ -102,7 +107,9 @@ impl RangeBoundaries {
             return;
         }
         self.split_at(start);
-        end.into_iter().for_each(|end| self.split_at(end));
+        if let Some(end) = end {
+            self.split_at(end);
+        }
         let inside = (Included(start.clone()), end.cloned().map_or(Unbounded, Excluded));
         self.counts.extract_if(inside, |_, _| true).for_each(drop);
         self.counts.extend(scanned.counts);

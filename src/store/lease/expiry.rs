@@ -74,14 +74,18 @@ impl ExpiryQueue {
         let mut in_window = 0;
         for (deadline, lease) in by_time {
             if deadline >= window + Duration::from_secs(1) {
-                (window, in_window) = (deadline, 0);
+                window = deadline;
+                in_window = 0;
             } else if in_window == EXPIRIES_PER_SECOND {
-                (window, in_window) = (window + Duration::from_secs(1), 0);
+                window += Duration::from_secs(1);
+                in_window = 0;
             }
             in_window += 1;
             self.set(*lease, deadline.max(window));
         }
-        self.timers.values_mut().for_each(|timer| timer.idle = true);
+        for timer in self.timers.values_mut() {
+            timer.idle = true;
+        }
     }
 
     /// Restarts the timers after a period in which renewals were impossible. Each lease gets the
@@ -130,7 +134,8 @@ impl ExpiryQueue {
         if timer.revoking || timer.deadline <= now {
             return Renewal::Expired;
         }
-        let (lease, in_flight) = (timer.lease, timer.in_flight);
+        let lease = timer.lease;
+        let in_flight = timer.in_flight;
         self.set(lease, now + seconds(lease.ttl_secs));
         self.update(id, |timer| timer.in_flight = in_flight);
         Renewal::Renewed { ttl_secs: lease.ttl_secs }

@@ -28,7 +28,8 @@ pub fn all(rows: &dyn Rows) -> Result<Vec<Lease>, Error> {
 
 /// Returns up to `limit` keys attached to any lease, in lease order.
 pub fn first_attached(rows: &dyn Rows, limit: usize) -> Result<Vec<Bytes>, Error> {
-    let (mut cursor, mut keys) = (rows.cursor(Table::LeaseKeys), Vec::new());
+    let mut cursor = rows.cursor(Table::LeaseKeys);
+    let mut keys = Vec::new();
     cursor.seek(&[])?;
     while let Some((row_key, _)) = cursor.row().filter(|_| keys.len() < limit) {
         let (_, key) = parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
@@ -74,7 +75,8 @@ pub fn first_key(
     from: &[u8],
     before: Option<&[u8]>,
 ) -> Result<Option<Bytes>, Error> {
-    let (prefix, before) = (lease_key(id), before.map(|key| attachment_key(id, key)));
+    let prefix = lease_key(id);
+    let before = before.map(|key| attachment_key(id, key));
     let end = before.as_deref().map_or(UpperBound::Prefix(&prefix), UpperBound::Before);
     let mut cursor = rows.cursor_to(Table::LeaseKeys, end);
     cursor.seek(&attachment_key(id, from))?;

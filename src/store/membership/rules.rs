@@ -87,7 +87,8 @@ impl Members {
 
     /// Returns whether the started voters still form a quorum after adding a voter.
     pub fn is_ready_to_add_voter(&self) -> bool {
-        let (voters, started) = (self.voters().count(), self.started_voters(None));
+        let voters = self.voters().count();
+        let started = self.started_voters(None);
         // A restored cluster starts with one member and must be able to grow.
         (voters, started) == (1, 1) || started >= quorum(voters + 1)
     }

@@ -49,7 +49,9 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
         cluster: version(rows, MetaKey::ClusterVersion)?,
         downgrade: version(rows, MetaKey::Downgrade)?,
     };
-    let (former_ids, timing, format) = (former_ids(rows)?, timing(rows)?, format(rows)?);
+    let former_ids = former_ids(rows)?;
+    let timing = timing(rows)?;
+    let format = format(rows)?;
     let wanted = wanted(rows)?.names.into_iter().collect();
     let mut members =
         Members { cluster, former_ids, versions, timing, format, wanted, ..Members::default() };

@@ -135,7 +135,8 @@ fn timing_for_rtt(current: Timing, rtt: Duration) -> Timing {
         let heartbeat = heartbeat.unwrap_or(steps[STEPS_MS.len() - 1]);
         Timing { heartbeat, election: heartbeat * HEARTBEATS_IN_ELECTION }
     };
-    let (min, padded) = (step(&fits), step(&with_margin));
+    let min = step(&fits);
+    let padded = step(&with_margin);
     match rank(min) > rank(current) {
         true => min,
         false if rank(padded) < rank(current) => padded,

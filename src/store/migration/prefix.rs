@@ -37,7 +37,8 @@ pub trait KeyedRequest {
             return Ok(Side::Local);
         }
         let (start, end) = bounds(prefix);
-        let (mut has_local, mut has_source) = (false, false);
+        let mut has_local = false;
+        let mut has_source = false;
         self.visit_ranges(&mut |key, range_end| {
             let is_inside = key.starts_with(&start);
             let (enters, exits) = match KeyRange::from_wire(key.clone(), range_end.clone()) {
@@ -99,7 +100,9 @@ impl KeyedRequest for CompactionRequest {
 
 impl KeyedRequest for TxnRequest {
     fn visit_ranges(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
-        self.compare.iter().for_each(|compare| visit(&compare.key, &compare.range_end));
+        for compare in self.compare.iter() {
+            visit(&compare.key, &compare.range_end);
+        }
         for operation in self.success.iter().chain(&self.failure) {
             match &operation.request {
                 Some(Request::RequestRange(range)) => range.visit_ranges(visit),

@@ -31,7 +31,8 @@ impl ChangedKeys<'_> {
         from: SubRevision,
         limit: usize,
     ) -> Result<(Vec<ChangedKey>, Option<i64>), storage::Error> {
-        let (start, mut keys) = (tables::revision_key(from), Vec::new());
+        let start = tables::revision_key(from);
+        let mut keys = Vec::new();
         if self.0.key() != Some(&start) {
             self.0.seek(&start)?;
         }
@@ -66,7 +67,8 @@ impl View {
         limit: usize,
         mut visit: impl FnMut(KeyValue) -> Result<(), storage::Error>,
     ) -> Result<(Revision, Option<Bytes>), Error> {
-        let (rows, revision) = (&self.snapshot, self.head.resolve(revision)?);
+        let rows = &self.snapshot;
+        let revision = self.head.resolve(revision)?;
         let mut from = tables::escape(range.start());
         let end = match range {
             KeyRange::One(_) => Some(tables::versions_end(&from)),

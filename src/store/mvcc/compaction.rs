@@ -70,11 +70,13 @@ impl Compactor {
         target: Revision,
         revisions: usize,
     ) -> Result<Step, Error> {
-        let (mut step, mut left) = (Step { more: true, removed: 0 }, revisions);
+        let mut step = Step { more: true, removed: 0 };
+        let mut left = revisions;
         while step.more && left > 0 {
             let count = left.min(ROWS_PER_WRITE);
             let Step { more, removed } = self.write(&storage.snapshot(), target, count)?;
-            (step, left) = (Step { more, removed: step.removed + removed }, left - count);
+            step = Step { more, removed: step.removed + removed };
+            left -= count;
         }
         Ok(step)
     }
@@ -150,7 +152,8 @@ fn remove(
     (round, kept): (&mut CompactionRow, &[SubRevision]),
     revisions: usize,
 ) -> Result<u64, Error> {
-    let (mut removed, has_origins) = (0, has_origins(snapshot)?);
+    let mut removed = 0;
+    let has_origins = has_origins(snapshot)?;
     let mut kept = kept[kept.partition_point(|rev| *rev < round.next)..].iter().peekable();
     let mut cursor = snapshot.uncached_cursor(Table::Revisions);
     cursor.seek(&tables::revision_key(round.next))?;

@@ -15,7 +15,8 @@ pub(super) fn count(
 ) -> Result<i64, Error> {
     let planned = rows.key_counts().and_then(|cache| Some((cache, cache.plan(range, rev, head)?)));
     let Some((cache, plan)) = planned else {
-        let (mut live, mut keys) = (LiveKeys::new(rows, range, rev)?, 0);
+        let mut live = LiveKeys::new(rows, range, rev)?;
+        let mut keys = 0;
         while live.step()?.is_some() {
             keys += 1;
         }
@@ -36,7 +37,9 @@ fn scan_gap(
     let mut live = LiveKeys::new(rows, &gap.range, rev)?;
     let mut bounds = RangeBoundaries::with_spacing(spacing);
     // Copy the start key: it may be a slice of a request and would pin the whole buffer.
-    let (mut boundary, mut offset, mut keys) = (Bytes::copy_from_slice(gap.range.start()), 0, 0);
+    let mut boundary = Bytes::copy_from_slice(gap.range.start());
+    let mut offset = 0;
+    let mut keys = 0;
     while live.step()?.is_some() {
         if keys - offset >= bounds.spacing()
             && let Some(next) = Some(live.key()?).filter(|key| RangeBoundaries::fits(key))

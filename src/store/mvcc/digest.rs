@@ -55,7 +55,8 @@ impl View {
 
     fn digest_in_batches(&self, rev: i64, batch_keys: usize) -> Result<Vec<KindDigest>, Error> {
         let mut live = LiveKeys::full_scan(&self.snapshot, self.head.resolve(rev)?)?;
-        let (mut sums, mut batch) = (Sums::default(), Vec::new());
+        let mut sums = Sums::default();
+        let mut batch = Vec::new();
         loop {
             while batch.len() < batch_keys
                 && let Some(version) = live.step()?
@@ -81,7 +82,8 @@ impl View {
 impl Sums {
     fn add(&mut self, key: &[u8], bytes: usize, checksum: u32) {
         self.update(key, |sum| {
-            (sum.count, sum.bytes) = (sum.count + 1, sum.bytes + bytes as u64);
+            sum.count += 1;
+            sum.bytes += bytes as u64;
             sum.digest = sum.digest.wrapping_add(checksum.into());
         });
     }

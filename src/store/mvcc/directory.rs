@@ -30,7 +30,8 @@ pub enum DirectoryEntry {
 impl View {
     /// Returns up to `limit` entries under `prefix`, starting at `from`.
     pub fn directory(&self, prefix: &[u8], from: Bytes, limit: usize) -> Result<Directory, Error> {
-        let (rows, revision) = (&self.snapshot, self.revision());
+        let rows = &self.snapshot;
+        let revision = self.revision();
         let own =
             index::live(rows, prefix, revision)?.map(|version| version.read(rows)).transpose()?;
         let mut directory = Directory { own, ..Directory::default() };

@@ -91,7 +91,8 @@ fn live_revs(
     rev: Revision,
 ) -> Result<(Vec<SubRevision>, bool), storage::Error> {
     let mut live = LiveKeys::full_scan(snapshot, rev)?;
-    let (mut kept, mut any) = (Vec::new(), false);
+    let mut kept = Vec::new();
+    let mut any = false;
     while let Some(version) = live.step()? {
         any = true;
         if version.rev.main <= compacted {

@@ -150,7 +150,8 @@ pub(super) fn versions(
     key: &Bytes,
     before: Option<Revision>,
 ) -> Result<Vec<KeyValue>, Error> {
-    let (mut kvs, mut bytes) = (Vec::new(), 0);
+    let mut kvs = Vec::new();
+    let mut bytes = 0;
     let mut rev = before.map_or(Some(head.revision), Revision::previous).min(Some(head.revision));
     while kvs.len() < VERSIONS_MAX
         && bytes < VERSIONS_BYTES
@@ -163,7 +164,8 @@ pub(super) fn versions(
             None if Some(main) < head.compact_rev => break,
             None => KeyValue { key: key.clone(), mod_revision: main.get(), ..KeyValue::default() },
         };
-        (bytes, rev) = (bytes + kv.value.len(), main.previous());
+        bytes += kv.value.len();
+        rev = main.previous();
         kvs.push(kv);
     }
     Ok(kvs)

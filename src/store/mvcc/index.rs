@@ -84,7 +84,8 @@ pub(super) fn read_bounded(
     order.sort_unstable();
     let mut kvs = vec![KeyValue::default(); revs.len()];
     let mut lookups = rows.lookups(Table::Revisions, caching);
-    let (mut bytes, mut is_preceded) = (0, false);
+    let mut bytes = 0;
+    let mut is_preceded = false;
     for (i, (rev, slot)) in order.iter().enumerate() {
         if bytes > max_bytes {
             return Ok(None);
@@ -110,7 +111,8 @@ pub(super) fn read_sorted(
     revs: &[SubRevision],
     rows: &dyn Rows,
 ) -> impl Iterator<Item = Result<KeyValue, Error>> {
-    let (mut lookups, mut last) = (rows.lookups(Table::Revisions, Caching::Bypass), None);
+    let mut lookups = rows.lookups(Table::Revisions, Caching::Bypass);
+    let mut last = None;
     revs.iter().map(move |&rev| {
         let is_near = last.replace(rev).is_some_and(|last| rows_apart(last, rev) <= NEAR_ROWS);
         let locality = if is_near { Locality::NearPrevious } else { Locality::NearNext };

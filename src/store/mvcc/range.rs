@@ -137,7 +137,8 @@ impl Pager {
     /// Returns the response without `kvs`. Valid once all pages have been read.
     pub fn summary(&self) -> RangeResponse {
         let header = ResponseHeader { revision: self.head_rev.get(), ..Default::default() };
-        let (more, count) = (self.more, self.count);
+        let more = self.more;
+        let count = self.count;
         RangeResponse { header: Some(header), kvs: Vec::new(), more, count }
     }
 
@@ -282,7 +283,8 @@ fn matches_filters(request: &RangeRequest, version: &Version) -> bool {
     let within = |number: i64, min: i64, max: i64| {
         (min == 0 || number >= min) && (max == 0 || number <= max)
     };
-    let (modified, created) = (version.rev.main.get(), version.create_revision.get());
+    let modified = version.rev.main.get();
+    let created = version.create_revision.get();
     within(modified, request.min_mod_revision, request.max_mod_revision)
         && within(created, request.min_create_revision, request.max_create_revision)
 }

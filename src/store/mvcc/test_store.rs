@@ -20,7 +20,9 @@ impl Store {
     /// `a=1,-b` does both in one revision.
     pub fn parse(history: &str) -> Store {
         let mut store = Store::new();
-        history.split_whitespace().for_each(|txn| store.write(txn));
+        for txn in history.split_whitespace() {
+            store.write(txn);
+        }
         store
     }
 

@@ -20,9 +20,11 @@ pub(super) fn sort(
     descending: bool,
 ) -> Result<Vec<Version>, Error> {
     let compare = |a: &Bytes, b: &Bytes| if descending { b.cmp(a) } else { a.cmp(b) };
-    let (mut runs, mut parts) = (Vec::new(), versions.chunks(READ_KEYS));
+    let mut runs = Vec::new();
+    let mut parts = versions.chunks(READ_KEYS);
     while parts.len() > 0 {
-        let (mut run, mut bytes) = (Vec::new(), 0);
+        let mut run = Vec::new();
+        let mut bytes = 0;
         while bytes < RUN_BYTES
             && let Some(part) = parts.next()
         {
@@ -47,8 +49,8 @@ fn merge(
 ) -> Result<Vec<Version>, Error> {
     // The next value of each run, with the run and the position in it. The first in order is last.
     let mut heads: Vec<(Bytes, usize, usize)> = Vec::new();
-    let (mut sorted, mut unread) =
-        (Vec::new(), Vec::from_iter((0..runs.len()).map(|run| (run, 0))));
+    let mut sorted = Vec::new();
+    let mut unread = Vec::from_iter((0..runs.len()).map(|run| (run, 0)));
     loop {
         for (run, at) in unread.drain(..).filter(|(run, at)| *at < runs[*run].len()) {
             let value = runs[run][at].read(rows)?.value;

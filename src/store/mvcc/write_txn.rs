@@ -76,7 +76,8 @@ impl<'a, 'batch> WriteTxn<'a, 'batch> {
             self.batch.count_key(KeyChange { revision: rev.main, key: kv.key.clone(), delta: 1 });
         }
         let create_revision = Revision::from_wire(kv.create_revision).unwrap_or(rev.main);
-        let (version, lease) = (kv.version, LeaseId::from_wire(kv.lease));
+        let version = kv.version;
+        let lease = LeaseId::from_wire(kv.lease);
         let row = VersionRow::Put { sub: rev.sub, create_revision, version, lease };
         self.put_version(&kv.key, row);
         kv.mod_revision = rev.main.get();

@@ -24,7 +24,8 @@ pub(super) struct Sweep {
 
 impl Sweep {
     pub(super) fn new(snapshot: &Snapshot, round: CompactionRow) -> Sweep {
-        let (generation, next) = (snapshot.generation_id(), Some(Vec::new()));
+        let generation = snapshot.generation_id();
+        let next = Some(Vec::new());
         Sweep { generation, round, next, key: Vec::new(), kept: Vec::new() }
     }
 
@@ -49,7 +50,9 @@ impl Sweep {
         let Some(next) = &self.next else { return Ok(0) };
         let mut cursor = snapshot.uncached_cursor(Table::Versions);
         cursor.seek(next)?;
-        let (mut versions, mut revisions, has_origins) = (0, 0, has_origins(snapshot)?);
+        let mut versions = 0;
+        let mut revisions = 0;
+        let has_origins = has_origins(snapshot)?;
         for _ in 0..rows {
             let Some((row_key, row)) = cursor.row().filter(|_| versions < ROWS_PER_WRITE) else {
                 break;
