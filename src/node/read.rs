@@ -229,7 +229,9 @@ impl Reader {
             .instrument(traces::child("wait_applied"))
             .await
             .map_err(|_| Error::Timeout)?
-            .map_err(|_| Error::Stopped)
+            .map_err(|_| Error::Stopped)?;
+        debug_assert!(self.raft.applied().index() >= index, "invariant 2");
+        Ok(())
     }
 
     /// Waits until the local state is known to meet `bound`. Returns immediately if it already

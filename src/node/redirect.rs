@@ -215,7 +215,11 @@ pub(super) async fn or_redirect<T>(
     tokio::select! {
         biased;
         result = work => result,
-        () = redirected() => Err(Error::Redirected),
+        () = redirected() => {
+            let has_effect = || RedirectScope::current().is_some_and(|scope| scope.0.has_effect());
+            debug_assert!(!has_effect(), "invariant 2");
+            Err(Error::Redirected)
+        }
     }
 }
 

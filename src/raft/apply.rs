@@ -200,6 +200,7 @@ impl Applier {
         let start = Instant::now();
         let timer = ApplyTimer::begin(&entries);
         let mut applied = self.machine.apply(entries).map_err(io::Error::other)?;
+        debug_assert_eq!(self.machine.position().applied, Some(last), "invariant 2");
         timer.end(&applied, self.settings.warning_apply_duration);
         self.warn_if_slow(start.elapsed(), &kinds);
         for ((id, _), applied) in kinds.iter().zip(&applied) {
@@ -209,11 +210,16 @@ impl Applier {
         let timed = timed.map(|(((id, _), time), result)| (*id, time, result.revision));
         self.applied.time_index().extend(timed);
         self.publish_events(&mut applied);
+        debug_assert!(self.hub.head() <= self.machine.revision(), "invariant 3");
+        debug_assert_eq!(applied.len(), kinds.len(), "invariant 4: one outcome per entry");
         drop(spans);
         let outcome = |((id, kind), applied)| Outcome { id, kind, applied };
         let outcomes = kinds.into_iter().zip(applied).map(outcome).collect();
         (self.listener)(ApplyEvent::Applied(outcomes));
-        // Must come last (invariant 5).
+        debug_assert!(
+            self.gaps != GapPolicy::Reject || self.applied.index() <= last.index,
+            "invariant 5: the applied index advances last"
+        );
         self.applied.advance(last.index);
         Ok(())
     }

@@ -144,6 +144,11 @@ fn claim(id: MemberId, state: &RaftState<TypeConfig>) -> Option<LeaderClaim> {
     let own = committed.filter(|last| *last.committed_leader_id() == state.vote_ref().leader_id);
     let index = own.or(state.log_ids.last())?.index();
     let voters = state.membership_state.effective().membership().get_joint_config().clone();
+    debug_assert!(!voters.is_empty(), "invariant 2: without a voter set, nobody would confirm");
+    debug_assert!(
+        committed.is_none_or(|last| last.index() <= index),
+        "invariant 5: read index {index} is below {committed:?}"
+    );
     Some(LeaderClaim { vote, index, voters })
 }
 

@@ -124,7 +124,9 @@ pub(super) fn recover(dir: &mut LogDir) -> Result<RecoveredLog, Error> {
     let newest = Arc::new(newest);
     segments.push_back(newest.clone());
     let active = resume(dir, &newest, newest_header, tail, rest, replay.meta)?;
-    if !Arc::ptr_eq(&newest, &active.segment) {
+    if Arc::ptr_eq(&newest, &active.segment) {
+        debug_assert!(active.header.key.is_none(), "invariant 6: a key stream would be reused");
+    } else {
         segments.push_back(active.segment.clone());
     }
     drop(newest);

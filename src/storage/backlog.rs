@@ -126,6 +126,11 @@ impl Generation {
     pub(super) fn enqueue(&self, layers: Vec<Arc<Layer>>) -> Result<(), Error> {
         let can_defer = {
             let mut queue = self.backlog.queue();
+            debug_assert!(
+                queue.failure.is_some() || queue.layers.len() <= LAYERS_MAX,
+                "invariant 5: the previous batch has left {} layers",
+                queue.layers.len()
+            );
             for layer in layers {
                 queue.push(layer);
             }
@@ -148,6 +153,7 @@ impl Generation {
             if let Some(error) = &queue.failure {
                 return Err(error.clone());
             }
+            debug_assert_eq!(queue.writing, 0, "invariant 1: one write at a time");
             queue.writing = queue.layers.len();
             queue.bytes = 0;
             queue.layers.clone()
@@ -168,6 +174,10 @@ impl Generation {
             }
         }
         let mut queue = self.backlog.queue();
+        debug_assert!(
+            layers.iter().zip(&queue.layers).all(|(written, queued)| Arc::ptr_eq(written, queued)),
+            "invariant 2: only written layers leave"
+        );
         queue.layers.drain(..layers.len());
         queue.writing = 0;
         Ok(())

@@ -149,6 +149,7 @@ impl PendingProposals {
         }
         for id in ids {
             if let Some(entry) = state.entries.get_mut(id) {
+                debug_assert_eq!(entry.sent, None, "invariant 4: an attempt is sent once");
                 entry.sent = Some(sent);
             }
         }
@@ -212,6 +213,15 @@ impl PendingProposals {
                 let entry = self.lock().entries.remove(&origin.proposal);
                 if let Some(entry) = entry {
                     sent.conn_epoch = entry.sent.map_or(0, |sent| sent.conn_epoch);
+                    debug_assert!(
+                        entry.sent.is_none_or(|attempt| attempt == sent),
+                        "invariants 2 and 4: sent in {:?}, but appended in {sent:?}",
+                        entry.sent
+                    );
+                    debug_assert!(
+                        entry.sent.is_none() || sent >= upto,
+                        "invariant 3: an entry of {sent:?} follows one of {upto:?}"
+                    );
                     let _ = entry.tx.send(ProposalOutcome::Applied(Box::new(outcome.applied)));
                 }
             }
