@@ -236,6 +236,7 @@ impl UpgradeCheck {
         };
         json!({
             "ready": blockers.is_empty(),
+            "binary": version::json(),
             "program": version::json(),
             "members": self.restart_order().into_iter().map(member).collect::<Vec<_>>(),
             "problems": blockers,

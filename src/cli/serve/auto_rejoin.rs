@@ -114,7 +114,8 @@ pub(super) fn request(config: &Config, id: MemberId) -> anyhow::Result<JoinReque
 pub(super) fn set_aside_removed(config: &Config, removal: Removal) -> anyhow::Result<()> {
     let path =
         data_dir::set_aside_removed(&config.data_dir, adopt::wal_dir(config).as_deref(), removal)?;
-    warn!(aside = %path.display(), "this member is wanted again; joining as a new member");
+    let path = path.display();
+    warn!(%path, aside = %path, "this member is wanted again; joining as a new member");
     Ok(())
 }
 
@@ -152,7 +153,11 @@ pub(super) fn quarantine(config: &Config, reason: &str) -> anyhow::Result<()> {
         dir.display()
     );
     let path = data_dir::quarantine(dir, adopt::wal_dir(config).as_deref())?;
-    warn!(what = reason, aside = %path.display(), "quarantined corrupt data; joining as a new member");
+    let path = path.display();
+    warn!(
+        reason, what = reason, %path, aside = %path,
+        "quarantined corrupt data; joining as a new member"
+    );
     Ok(())
 }
 

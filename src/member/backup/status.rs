@@ -42,7 +42,9 @@ impl Backup {
             metrics.backup_lag.set(Duration::from_millis(status.behind_ms).as_secs_f64());
             metrics.restore_test_time.set(status.trial.map_or(0, |mark| mark.unix_ms / 1000));
             metrics.restore_test_failed.set((!status.trial_trouble.is_empty()).into());
-            metrics.unfit_members.set(i64::try_from(status.unfit.len()).unwrap_or(i64::MAX));
+            let ineligible = i64::try_from(status.unfit.len()).unwrap_or(i64::MAX);
+            metrics.ineligible_members.set(ineligible);
+            metrics.unfit_members.set(ineligible);
             sleep(TICK).await;
         }
     }

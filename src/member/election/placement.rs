@@ -201,7 +201,7 @@ impl Placement {
         let eligible = !self.is_witness() && self.policy().is_none_or(is_allowed);
         if eligible != self.0.raft.may_campaign() {
             let region = &self.0.labels.region;
-            info!(region, may = eligible, "campaign eligibility changed");
+            info!(region, eligible, may = eligible, "campaign eligibility changed");
             self.0.raft.set_may_campaign(eligible);
         }
     }

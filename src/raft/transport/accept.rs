@@ -112,7 +112,12 @@ async fn establish(
     };
     if let Some(suppressed) = inner.log_limiter.allow(from, &reason) {
         let remote_addr = format_addr(from);
-        warn!(remote_addr, unsaid = suppressed, "closed a connection to the peer port: {reason}");
+        warn!(
+            remote_addr,
+            suppressed,
+            unsaid = suppressed,
+            "closed a connection to the peer port: {reason}"
+        );
     }
     None
 }
@@ -126,7 +131,7 @@ fn log_rejected(inner: &Inner, from: Option<SocketAddr>, error: &io::Error) {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         debug!(remote_addr, error = reason, "{MESSAGE}");
     } else if let Some(suppressed) = inner.log_limiter.allow(from, &reason) {
-        warn!(remote_addr, error = reason, unsaid = suppressed, "{MESSAGE}");
+        warn!(remote_addr, error = reason, suppressed, unsaid = suppressed, "{MESSAGE}");
     }
 }
 

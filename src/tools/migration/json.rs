@@ -42,6 +42,7 @@ fn cluster(report: &ClusterReport) -> Value {
         "observedMs": report.observed_ms,
         "kinds": report.kinds.iter().map(kind).collect::<Value>(),
         "hottestKeys": hottest.collect::<Value>(),
+        "blockers": report.hindrances,
         "hindrances": report.hindrances,
         "warnings": report.warnings,
         "standby": report.standby.as_ref().map(standby),
@@ -68,6 +69,7 @@ fn kind(kind: &KindOfKeys) -> Value {
 fn standby(standby: &StandbyReport) -> Value {
     json!({
         "state": stage(standby),
+        "diverged": !standby.apart.is_empty(),
         "reason": text(&standby.apart).or(text(&standby.trouble)),
         "prefix": text(&standby.prefix),
         "readOnly": standby.read_only,

@@ -24,7 +24,13 @@ pub(crate) struct Flags {
     database: Option<String>,
     /// Container (tenant) to create or change [default: EtcdData, which receives all requests that
     /// match no other container].
-    #[arg(long, short = 'n', alias = "name")]
+    #[arg(
+        long = "tenant",
+        short = 'n',
+        value_name = "NAME",
+        visible_alias = "container",
+        alias = "name"
+    )]
     container: Option<String>,
     /// The container's provisioned rate limit in cluster-wide RU/s: at least 400, in steps of 100.
     /// 0 removes it.

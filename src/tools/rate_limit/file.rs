@@ -36,6 +36,8 @@ struct ShowOutput {
     _stored: IgnoredAny,
     #[serde(default, rename = "silentMembers")]
     _silent: IgnoredAny,
+    #[serde(default, rename = "unreachableMembers")]
+    _unreachable: IgnoredAny,
 }
 
 /// Reads the file at `path`, or standard input for `-`.
@@ -163,7 +165,7 @@ mod tests {
     #[test]
     fn reads_show_output_and_size_units() {
         let text = r#"{"budgets": {"admins": [" a "], "limits": [{"prefix": "p", "bytes": "2kB"}]},
-            "tenants": [{}], "stored": [], "silentMembers": []}"#;
+            "tenants": [{}], "stored": [], "silentMembers": [], "unreachableMembers": []}"#;
         let budgets = parse(text).unwrap();
         assert_eq!((budgets.admins[0].as_str(), budgets.limits[0].bytes), ("a", 2000));
     }

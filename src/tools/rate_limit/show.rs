@@ -33,6 +33,7 @@ pub(super) fn json(resp: &ThroughputResponse) -> String {
         "budgets": resp.budgets(),
         "tenants": resp.tenants.iter().map(tenant).collect::<Value>(),
         "stored": resp.stored,
+        "unreachableMembers": resp.silent,
         "silentMembers": resp.silent,
     });
     format!("{all:#}\n")

@@ -108,7 +108,7 @@ fn backup(health: &Assessment) -> String {
             ("Behind", format!("{:.1} s", Duration::from_millis(status.behind_ms).as_secs_f64())),
             ("Restorable", format_mark(status.shipped)),
             ("Checkpoint", format_mark(status.checkpoint)),
-            ("Last trial", format_mark(status.trial)),
+            ("Last restore test", format_mark(status.trial)),
         ]
     });
     card(

@@ -17,8 +17,10 @@ metrics! {
             "Unix time of the state reached by the last successful restore test";
         pub restore_test_failed: Gauge, "orrery_backup_trial_failed",
             "Whether the last restore test failed";
-        pub unfit_members: Gauge, "orrery_backup_unfit_members",
+        pub ineligible_members: Gauge, "orrery_backup_ineligible_members",
             "Number of members that could not continue the backup if elected leader";
+        pub unfit_members: Gauge, "orrery_backup_unfit_members",
+            "Earlier name of orrery_backup_ineligible_members";
         pub corrupt: Gauge, "orrery_member_damaged",
             "Whether this member's data is corrupt or differs from its peers'";
         pub master_key_unavailable: Gauge, "orrery_encryption_master_key_unavailable",

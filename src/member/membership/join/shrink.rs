@@ -100,7 +100,7 @@ impl JoinCoordinator {
             if self.ctx.raft.is_leader() {
                 let reason = self.shrink_step().await.err().unwrap_or_default();
                 if !reason.is_empty() && reason != last_reason {
-                    warn!(why = reason, "cannot remove unwanted members yet");
+                    warn!(reason, why = reason, "cannot remove unwanted members yet");
                 }
                 last_reason = reason;
             }
