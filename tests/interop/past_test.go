@@ -1,10 +1,14 @@
 package interop
 
 import (
+	"bufio"
 	"fmt"
+	"io"
+	"os/exec"
 	"strings"
 	"testing"
 
+	"github.com/creack/pty"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/apimachinery/pkg/api/resource"
@@ -116,18 +120,20 @@ func TestUndoLeavesAloneWhatChangesMeanwhile(t *testing.T) {
 	for n := range 200 {
 		then = must(client.Put(ctx, fmt.Sprintf("k/%03d", n), "old")).Header.Revision
 	}
-	deleted := must(client.Delete(ctx, "k/", clientv3.WithPrefix())).Header.Revision
-	written := make(chan bool)
-	go func() {
-		// The first key is back, and the last one is fifty transactions away.
-		<-client.Watch(ctx, "k/000", clientv3.WithRev(deleted+1))
-		absent := clientv3.Compare(clientv3.CreateRevision("k/199"), "=", 0)
-		written <- must(client.Txn(ctx).If(absent).Then(clientv3.OpPut("k/199", "newer")).Commit()).Succeeded
-	}()
-	output, err := c.Tool().Do("undo", "--prefix=k/", fmt.Sprint("--to=", then), "-y")
-	if !<-written {
-		t.Skip("the other writer came too late")
+	must(client.Delete(ctx, "k/", clientv3.WithPrefix()))
+
+	// The prompt comes after the plan and before the first write.
+	tool := c.Tool()
+	undo := exec.CommandContext(ctx, tool.Binary, append([]string{"undo", "--prefix=k/", fmt.Sprint("--to=", then)}, tool.Flags...)...)
+	terminal := must(pty.Start(undo))
+	defer terminal.Close()
+	screen := bufio.NewReader(terminal)
+	for !strings.HasSuffix(must(screen.ReadString('?')), "Continue?") {
 	}
-	contains(t, refusal(output, err), "Keys reverted: 199.", "concurrent changes: k/199")
+	must(client.Put(ctx, "k/199", "newer"))
+	must(terminal.WriteString("y\n"))
+	// A terminal ends with an error instead of EOF.
+	output, _ := io.ReadAll(screen)
+	contains(t, refusal(string(output), undo.Wait()), "Keys reverted: 199.", "concurrent changes: k/199")
 	expect(t, "its value", string(must(client.Get(ctx, "k/199")).Kvs[0].Value), "newer")
 }

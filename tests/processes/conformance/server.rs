@@ -1,6 +1,8 @@
 //! Runs script requests against a server over one connection, with per-case streams and background
 //! calls.
 
+mod locks;
+
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
@@ -14,11 +16,7 @@ use base::proto::{
         alarm_request::AlarmAction, kv_client::KvClient, lease_client::LeaseClient,
         maintenance_client::MaintenanceClient, watch_request::RequestUnion,
     },
-    v3electionpb::{
-        LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
-        election_client::ElectionClient,
-    },
-    v3lockpb::{UnlockRequest, lock_client::LockClient},
+    v3electionpb::{LeaderKey, LeaderResponse, election_client::ElectionClient},
 };
 use tokio::{
     sync::mpsc,
@@ -30,7 +28,6 @@ use tonic::{Status, Streaming, service::interceptor::InterceptedService, transpo
 
 use super::{
     auth::{self, Connection, Response, Token},
-    observer::observe,
     request::Request,
     response::{self, Formatter, Lines},
     watch_stream::{WatchStream, stream_closed},
@@ -255,7 +252,7 @@ impl Server {
             Request::Join(name) => {
                 self.lock_request(Request::Finish(name)).await.map(|_| vec![])?
             }
-            request => self.lock_request(request).await?,
+            request => Box::pin(self.lock_request(request)).await?,
         })
     }
 
@@ -404,86 +401,6 @@ impl Server {
     fn stream(&mut self, name: &str) -> &mut WatchStream {
         let stream = self.streams.get_mut(name);
         stream.unwrap_or_else(|| panic!("no watch was created on stream {name}"))
-    }
-
-    async fn lock_request(&mut self, request: Request) -> Result<Lines, Status> {
-        let fmt = self.fmt;
-        Ok(match request {
-            Request::Lock { request, task } => {
-                let mut client = LockClient::new(self.channel.clone());
-                let lock = async move {
-                    let locked = client.lock(request).await?.into_inner();
-                    Ok((fmt.lock(&locked), None))
-                };
-                self.run_or_spawn(lock, task, None).await?
-            }
-            Request::Unlock(key) => {
-                let mut client = LockClient::new(self.channel.clone());
-                let header = client.unlock(UnlockRequest { key }).await?.into_inner().header;
-                self.check_header(header.as_ref(), fmt.header_only(header.as_ref()))
-            }
-            Request::Campaign { request, task, save_as } => {
-                let mut client = self.election();
-                let campaign = async move {
-                    let resp = client.campaign(request).await?.into_inner();
-                    Ok((fmt.campaign(&resp), resp.leader))
-                };
-                self.run_or_spawn(campaign, task, save_as).await?
-            }
-            Request::Forge { leader, save_as } => {
-                self.leaders.insert(save_as, leader);
-                Lines::new()
-            }
-            Request::Proclaim { leader, value } => {
-                let leader = self.leaders.get(&leader).cloned();
-                let proclaimed =
-                    self.election().proclaim(ProclaimRequest { leader, value }).await?;
-                let header = proclaimed.into_inner().header;
-                self.check_header(header.as_ref(), fmt.header_only(header.as_ref()))
-            }
-            Request::Leader(name) => {
-                let leader = self.election().leader(LeaderRequest { name }).await?.into_inner();
-                self.check_header(leader.header.as_ref(), fmt.leader(&leader))
-            }
-            Request::Resign { leader } => {
-                let leader = self.leaders.get(&leader).cloned();
-                let header = self.election().resign(ResignRequest { leader }).await?;
-                let header = header.into_inner().header;
-                self.check_header(header.as_ref(), fmt.header_only(header.as_ref()))
-            }
-            Request::Observe(name) => {
-                self.observer = Some(observe(self.election(), LeaderRequest { name }));
-                Lines::new()
-            }
-            Request::Finish(name) => {
-                let task = self.tasks.remove(&name).expect("unknown background call");
-                let (lines, leader) = task.await.expect("background call panicked")?;
-                self.leaders.extend(leader.map(|leader| (name, leader)));
-                lines
-            }
-            Request::Pending(name) => {
-                sleep(QUIET_PERIOD).await;
-                let task = self.tasks.get(&name).expect("unknown background call");
-                let state = if task.is_finished() { "has its answer" } else { "under way" };
-                vec![state.to_owned()]
-            }
-            _ => unreachable!("not a lock or election request"),
-        })
-    }
-
-    async fn run_or_spawn(
-        &mut self,
-        work: impl Future<Output = Result<LockResult, Status>> + Send + 'static,
-        task: Option<String>,
-        save_as: Option<String>,
-    ) -> Result<Lines, Status> {
-        if let Some(name) = task {
-            self.tasks.insert(name, tokio::spawn(work));
-            return Ok(vec!["under way".to_owned()]);
-        }
-        let (lines, leader) = work.await?;
-        self.leaders.extend(save_as.zip(leader));
-        Ok(lines)
     }
 
     /// Appends an error line unless the header has this server's IDs and a non-zero term.

@@ -52,6 +52,14 @@ fn names_each_fault() {
         kill(Pid::from_raw(tool.id().cast_signed()), Signal::SIGTERM).unwrap();
         tool.wait().unwrap();
     }
+}
+
+/// Has its own cluster, because several leader changes are reported as one finding.
+#[test]
+#[ignore = "long"]
+fn names_new_write_region() {
+    let cluster =
+        Cluster::up(&["--regions", "eastus,eastus2,centralus", "--members-per-region", "1"]);
     cluster.run(&["chaos", "switch", "eastus2", "--for", "1ms"]);
     let result = wait_for(&cluster, &[0, 1], "in region eastus2 ");
     announce(&format!("chaos switch: named by {result}"));

@@ -266,11 +266,20 @@ async fn disconnect_closes_stream() {
             other => panic!("{other:?}"),
         }
     };
-    let started = Instant::now();
+    // A paused clock advances only while the runtime is idle, so these cannot wait for a timer.
+    tokio::time::pause();
+    let started = std::time::Instant::now();
     for _ in 0..10 {
-        assert_eq!(one.peers.append_stream(two.id).await.unwrap_err(), error);
+        let mut open = std::pin::pin!(one.peers.append_stream(two.id));
+        let result = loop {
+            if let std::task::Poll::Ready(result) = futures::poll!(&mut open) {
+                break result;
+            }
+            assert!(started.elapsed() < TIMEOUT, "the request waits for the backoff");
+            tokio::task::yield_now().await;
+        };
+        assert_eq!(result.unwrap_err(), error);
     }
-    assert!(started.elapsed() < Duration::from_secs(1), "must fail fast");
 }
 
 /// openraft waits for a pending open request when it stops, so that would block a Raft restart.
