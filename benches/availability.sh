@@ -44,9 +44,9 @@ simulation() {
 
 jepsen() {
     make --no-print-directory jepsen-matrix NEMESES=kill,pause,partition >&2 || true
-    local cells=(jepsen/results/orrery-*-{kill,pause,partition}*.json)
-    row "invalid fault test runs with kill, pause or partition" \
-        "$(grep -L '"verdict": "valid"' "${cells[@]}" | wc -l)" '<=' 0 "of ${#cells[@]}"
+    local verdicts
+    verdicts=$(jq -r 'select(.scenario | test("^orrery-.*-(kill|pause|partition)")).result.verdict' benches/results/fault-tests.jsonl)
+    row "invalid fault test runs with kill, pause or partition" "$(grep -cvx valid <<<"$verdicts")" '<=' 0 "of $(wc -l <<<"$verdicts")"
 }
 
 all=(start switch kill isolate reads members faults drill)

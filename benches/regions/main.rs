@@ -1,7 +1,7 @@
 //! Measures the multi-region objectives on an `orrery up` cluster.
 //!
 //! Runs the named scenarios, or those without a saved result. Results are saved in
-//! `benches/regions/results/`, from which the result tables are generated.
+//! `benches/results/`, from which the result tables are generated.
 
 #![expect(clippy::print_stdout, reason = "prints result tables")]
 
@@ -152,8 +152,9 @@ async fn run(args: Args) -> anyhow::Result<()> {
 }
 
 async fn measure(scenarios: &[Scenario], config: &Config) -> anyhow::Result<()> {
+    let saved = results::saved()?;
     let filter = |scenario: &Scenario| match scenarios {
-        [] => config.is_quick || !results::file(*scenario).exists(),
+        [] => config.is_quick || saved.iter().all(|r| r.scenario != scenario.name()),
         scenarios => scenarios.contains(scenario),
     };
     let selected: Vec<Scenario> =
@@ -167,10 +168,11 @@ async fn measure(scenarios: &[Scenario], config: &Config) -> anyhow::Result<()> 
         let (machine, commit) = (machine::description(), testkit::tool::commit());
         match scenario.measure(config).await {
             Ok(lines) => {
-                let result = Measurement { machine, commit, lines };
-                result.print();
+                let result =
+                    Measurement { scenario: scenario.name(), machine, commit, result: lines };
+                results::print(&result.result);
                 if !config.is_quick {
-                    results::save(scenario, &result)?;
+                    results::save(&result)?;
                 }
             }
             // Continue with the remaining scenarios.

@@ -1,20 +1,16 @@
 //! Prints and saves each scenario's results, and generates the result tables from the saved files.
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::collections::BTreeSet;
 
-use anyhow::Context;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+use testkit::results::{self, Record};
 
 use crate::Scenario;
 
-const RESULTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/regions/results");
-const PAGE: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/benchmarks/availability.md");
-
-/// Markers around the generated part of the page. The text outside them is preserved.
-const BEGIN: &str = "<!-- begin generated -->\n";
-const END: &str = "<!-- end generated -->\n";
+/// Relative to the repository root.
+const RESULTS: &str = "benches/results/availability.jsonl";
+const PAGE: &str = "docs/reference/benchmarks/availability.md";
 
 /// One objective and its measured value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -30,53 +26,38 @@ pub(crate) struct Line {
 }
 
 /// Results of one scenario, and where they were measured.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Measurement {
-    /// Machine description, captured before the run.
-    #[serde(default)]
-    pub(crate) machine: String,
-    /// The commit measured. Empty if not recorded.
-    #[serde(default)]
-    pub(crate) commit: String,
-    pub(crate) lines: Vec<Line>,
-}
+pub(crate) type Measurement = Record<Vec<Line>>;
 
-impl Measurement {
-    pub(crate) fn print(&self) {
-        for line in &self.lines {
-            let verdict = if line.is_met { "met" } else { "MISSED" };
-            println!("  {verdict}  {}: {} (target {})", line.objective, line.measured, line.target);
-            if let Some(etcd) = &line.etcd {
-                println!("        etcd: {etcd}");
-            }
+pub(crate) fn print(lines: &[Line]) {
+    for line in lines {
+        let verdict = if line.is_met { "met" } else { "MISSED" };
+        println!("  {verdict}  {}: {} (target {})", line.objective, line.measured, line.target);
+        if let Some(etcd) = &line.etcd {
+            println!("        etcd: {etcd}");
         }
     }
 }
 
-/// Returns the path of a scenario's saved results.
-pub(crate) fn file(scenario: Scenario) -> PathBuf {
-    PathBuf::from(RESULTS_DIR).join(scenario.name()).with_extension("json")
+/// Returns the saved results, in the order of the scenarios.
+pub(crate) fn saved() -> anyhow::Result<Vec<Measurement>> {
+    let mut saved: Vec<Measurement> = results::read(RESULTS.as_ref())?;
+    let all = Scenario::value_variants();
+    saved.sort_by_key(|record| all.iter().position(|scenario| scenario.name() == record.scenario));
+    Ok(saved)
 }
 
 /// Saves a scenario's results and regenerates the page.
-pub(crate) fn save(scenario: Scenario, result: &Measurement) -> anyhow::Result<()> {
-    fs::create_dir_all(RESULTS_DIR).context(RESULTS_DIR)?;
-    fs::write(file(scenario), serde_json::to_string_pretty(result)? + "\n").context("results")?;
+pub(crate) fn save(result: &Measurement) -> anyhow::Result<()> {
+    results::save(RESULTS.as_ref(), result)?;
     write_page()
 }
 
 /// Regenerates the page's table from the saved results.
 pub(crate) fn write_page() -> anyhow::Result<()> {
-    let mut results = Vec::new();
-    for path in Scenario::value_variants().iter().copied().map(file).filter(|path| path.exists()) {
-        let result = serde_json::from_slice(&fs::read(&path)?);
-        results.push(result.with_context(|| path.display().to_string())?);
-    }
-    let page = fs::read_to_string(PAGE).context(PAGE)?;
-    let (before, rest) = page.split_once(BEGIN).context("results page has no begin marker")?;
-    let (_, after) = rest.split_once(END).context("results page has no end marker")?;
-    let (machines, table) = (machines(&results), table(&results));
-    Ok(fs::write(PAGE, format!("{before}{BEGIN}\n{machines}\n\n{table}\n{END}{after}"))?)
+    let saved = saved()?;
+    let rows = saved.iter().flat_map(|r| r.result.iter().map(|line| cells(line, &r.commit)));
+    let table = results::table(["", "target", "measured", "", "etcd", "commit"], rows);
+    results::update_page(PAGE.as_ref(), &format!("\n{}\n\n{table}\n", machines(&saved)))
 }
 
 fn machines(results: &[Measurement]) -> String {
@@ -87,20 +68,10 @@ fn machines(results: &[Measurement]) -> String {
     }
 }
 
-fn table(results: &[Measurement]) -> String {
-    let mut text = String::from(
-        "| | target | measured | | etcd | commit |\n| --- | --- | --- | --- | --- | --- |\n",
-    );
-    let lines = results.iter().flat_map(|r| r.lines.iter().map(|line| (line, &r.commit)));
-    for (line, commit) in lines {
-        let Line { objective, target, measured, is_met, etcd } = line;
-        let verdict = if *is_met { "met" } else { "**missed**" };
-        let etcd = etcd.as_deref().unwrap_or_default();
-        text.push_str(&format!(
-            "| {objective} | {target} | {measured} | {verdict} | {etcd} | {commit} |\n"
-        ));
-    }
-    text
+fn cells(line: &Line, commit: &str) -> [String; 6] {
+    let Line { objective, target, measured, is_met, etcd } = line.clone();
+    let verdict = if is_met { "met" } else { "**missed**" };
+    [objective, target, measured, verdict.to_owned(), etcd.unwrap_or_default(), commit.to_owned()]
 }
 
 pub(crate) fn seconds(seconds: f64) -> String {

@@ -20,13 +20,13 @@ use clap::Parser;
 use tokio::time::timeout;
 
 use crate::{
-    results::Measurement,
     rows::{Length, SCENARIOS, Scenario},
     usage::CpuTicks,
 };
 use measurement::Series;
 use testbed::{Cores, Env, Size};
 use testkit::machine;
+use testkit::results::Record;
 
 /// The libc allocator takes 20% of the generator's CPU time, which members lose on shared cores.
 #[global_allocator]
@@ -103,7 +103,12 @@ async fn main() -> anyhow::Result<ExitCode> {
         }
         is_missed |= lines.iter().any(|line| line.is_met() == Some(false));
         if let Some(commit) = args.keep.clone() {
-            results::save(case, &Measurement { machine, commit, lines })?;
+            results::save(&Record {
+                scenario: case.name.to_owned(),
+                machine,
+                commit,
+                result: lines,
+            })?;
         }
     }
     Ok(if is_missed && args.targets { ExitCode::FAILURE } else { ExitCode::SUCCESS })

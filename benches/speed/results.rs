@@ -1,47 +1,29 @@
 //! Formats result tables, saves each scenario's rounds as JSON, and generates the results page.
 
-use std::{fmt::Write as _, fs, path::PathBuf};
+use std::{fmt::Write as _, fs};
 
-use anyhow::Context;
 use orrery_plot::{Axis, Bars, Entry, Group, PALETTE, Scale, Swatch};
-use serde::{Deserialize, Serialize};
 
 use crate::{
     measurement::{Series, Target, Unit, try_median},
     rows::{SCENARIOS, Scenario},
 };
-use testkit::statistics::quantile;
+use testkit::{
+    results::{self, Record},
+    statistics::quantile,
+};
 
 /// Relative to the repository root.
-const RESULTS_DIR: &str = "benches/speed/results";
+const RESULTS: &str = "benches/results/performance.jsonl";
 const PAGE: &str = "docs/reference/benchmarks/performance.md";
 const CHART: &str = "docs/reference/benchmarks/cpu-time.svg";
 
-/// Start of the generated part of the page. The text above it is preserved.
-const MARKER: &str = "<!-- begin generated -->\n";
-
-/// Results of one scenario, and where they were measured.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Measurement {
-    pub(crate) machine: String,
-    pub(crate) commit: String,
-    pub(crate) lines: Vec<Series>,
-}
-
 /// Renders a Markdown table with aligned columns.
 pub(crate) fn table(lines: &[Series]) -> String {
-    let head = ["", "Orrery", "other", "ratio", "rounds", "target", ""].map(str::to_owned);
-    let rule = head.each_ref().map(|_| "---".to_owned());
-    let rows: Vec<_> = [head, rule].into_iter().chain(lines.iter().map(cells)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let mut text = String::new();
-    for row in &rows {
-        for (column, cell) in row.iter().enumerate() {
-            let _ = write!(text, "| {cell:0$} ", width(column).unwrap_or_default());
-        }
-        text.push_str("|\n");
-    }
-    text
+    results::table(
+        ["", "Orrery", "other", "ratio", "rounds", "target", ""],
+        lines.iter().map(cells),
+    )
 }
 
 fn cells(line: &Series) -> [String; 7] {
@@ -66,29 +48,26 @@ fn cells(line: &Series) -> [String; 7] {
     .map(Option::unwrap_or_default)
 }
 
-fn file(case: &Scenario) -> PathBuf {
-    PathBuf::from(RESULTS_DIR).join(case.name).with_extension("json")
-}
-
 /// Saves a scenario's results and regenerates the page and its chart.
-pub(crate) fn save(case: &Scenario, result: &Measurement) -> anyhow::Result<()> {
-    fs::create_dir_all(RESULTS_DIR)?;
-    fs::write(file(case), serde_json::to_string(result)? + "\n")?;
+pub(crate) fn save(record: &Record<Vec<Series>>) -> anyhow::Result<()> {
+    results::save(RESULTS.as_ref(), record)?;
     write_page()
 }
 
 /// Generates the page and its chart from the saved results.
 pub(crate) fn write_page() -> anyhow::Result<()> {
-    let old = fs::read_to_string(PAGE).context(PAGE)?;
-    let (intro, _) = old.split_once(MARKER).context("results page has no begin marker")?;
-    let (mut page, mut groups) = (format!("{intro}{MARKER}"), Vec::new());
-    let (saved, missing): (Vec<&Scenario>, _) =
-        SCENARIOS.iter().partition(|case| file(case).exists());
-    for case in saved {
-        let Measurement { machine, commit, lines } = serde_json::from_slice(&fs::read(file(case))?)
-            .with_context(|| file(case).display().to_string())?;
+    let records = results::read::<Vec<Series>>(RESULTS.as_ref())?;
+    let mut page = String::new();
+    let mut groups = Vec::new();
+    let mut missing = Vec::new();
+    for case in SCENARIOS {
+        let Some(record) = records.iter().find(|record| record.scenario == case.name) else {
+            missing.push(case);
+            continue;
+        };
+        let Record { machine, commit, result: lines, .. } = record;
         let (Scenario { name, title, .. }, table) =
-            (case, table(&lines).replacen("other", "etcd ", 1));
+            (case, table(lines).replacen("other", "etcd ", 1));
         let rounds = match lines.first().map_or(0, |line| line.ours.len()) {
             1 => "One round".to_owned(),
             rounds => format!("{rounds} rounds"),
@@ -103,7 +82,7 @@ pub(crate) fn write_page() -> anyhow::Result<()> {
         writeln!(page, "- `{name}`: {title}.")?;
     }
     fs::write(CHART, plot(groups).to_svg())?;
-    Ok(fs::write(PAGE, page)?)
+    results::update_page(PAGE.as_ref(), &page)
 }
 
 /// Returns the bar group for a series, if it measures CPU time per request.

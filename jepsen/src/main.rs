@@ -66,7 +66,7 @@ enum Command {
         nemeses: Vec<String>,
         #[arg(long, default_value = "jepsen/runs")]
         runs: PathBuf,
-        #[arg(long, default_value = "jepsen/results")]
+        #[arg(long, default_value = "benches/results/fault-tests.jsonl")]
         results: PathBuf,
         #[arg(long, default_value = "docs/reference/benchmarks/fault-tests.md")]
         summary: PathBuf,

@@ -20,9 +20,6 @@ pub struct Plan {
     pub seed: u64,
 }
 
-/// Start of the generated part of the summary page. The text above it is preserved.
-const MARKER: &str = "<!-- begin generated -->\n";
-
 /// Workload duration of each cell.
 const SECONDS: u64 = 60;
 
@@ -134,10 +131,8 @@ pub fn pending(results: &Path) -> Result<Vec<Plan>> {
 /// Fails if the results cannot be read or the summary cannot be written.
 pub fn summarize(results: &Path, summary: &Path) -> Result<()> {
     let cells = Cell::read_all(results).context("results")?;
-    let page = if summary.exists() { fs::read_to_string(summary)? } else { String::new() };
-    let (intro, _) = page.split_once(MARKER).unwrap_or_default();
-    fs::write(summary, format!("{intro}{MARKER}\n{}", summary::results_markdown(&cells)))?;
-    fs::write(results.join("index.html"), summary::index_html(&cells))?;
+    testkit::results::update_page(summary, &format!("\n{}", summary::results_markdown(&cells)))?;
+    fs::write(results.with_extension("html"), summary::index_html(&cells))?;
     Ok(())
 }
 

@@ -120,7 +120,6 @@ pub fn matrix(
     jobs: NonZero<usize>,
     print: &(dyn Fn(&str) + Sync),
 ) -> Result<ExitCode> {
-    fs::create_dir_all(&paths.results)?;
     let mut pending = matrix::pending(&paths.results)?;
     let matches = |name: &str| nemeses.iter().any(|prefix| name.starts_with(prefix));
     pending.retain(|plan| nemeses.is_empty() || matches(&plan.nemesis.name()));

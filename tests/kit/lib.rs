@@ -8,6 +8,7 @@ pub mod machine;
 pub mod members;
 pub mod peers;
 pub mod port;
+pub mod results;
 pub mod rolling_restart;
 pub mod statistics;
 pub mod steady_load;

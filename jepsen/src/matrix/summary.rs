@@ -3,13 +3,10 @@
 mod markdown;
 mod page;
 
-use std::{
-    collections::BTreeSet,
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeSet, path::Path};
 
 use serde::{Deserialize, Serialize};
+use testkit::results::{self, Record};
 
 use crate::{
     check::{CheckResult, Verdict},
@@ -20,7 +17,7 @@ use crate::{
 pub use markdown::results_markdown;
 pub use page::index_html;
 
-/// Result of one run, saved as a JSON file named by [`Cell::file_name`].
+/// Result of one run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Cell {
     /// "orrery" or "etcd", with its reported version.
@@ -141,39 +138,24 @@ impl Cell {
         }
     }
 
-    /// Returns a name like "orrery-register-kill-7-3.json", which is stable across reruns.
-    pub fn file_name(&self) -> String {
+    /// Returns a name like "orrery-register-kill-7-3", which is stable across reruns.
+    fn name(&self) -> String {
         let server = if self.is_etcd() { "etcd" } else { "orrery" };
         let sanitize = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         let (workload, nemesis) = (sanitize(&self.workload), sanitize(&self.nemesis));
-        format!("{server}-{workload}-{nemesis}-{}-{}.json", self.seed, self.members)
+        format!("{server}-{workload}-{nemesis}-{}-{}", self.seed, self.members)
     }
 
-    /// Writes the cell to `dir`, atomically with respect to process crashes.
-    pub fn write(&self, dir: &Path) -> io::Result<PathBuf> {
-        fs::create_dir_all(dir)?;
-        let path = dir.join(self.file_name());
-        let tmp = path.with_extension("unfinished");
-        fs::write(&tmp, serde_json::to_vec_pretty(self)?)?;
-        fs::rename(&tmp, &path)?;
-        Ok(path)
+    /// Stores the cell in `file`, in place of an earlier run.
+    pub fn write(&self, file: &Path) -> anyhow::Result<()> {
+        let machine = testkit::machine::description();
+        let commit = self.commit.clone();
+        results::save(file, &Record { scenario: self.name(), commit, machine, result: self })
     }
 
-    /// Reads all cells in `dir`, sorted by file name. A missing directory yields no cells.
-    pub fn read_all(dir: &Path) -> io::Result<Vec<Cell>> {
-        let entries = match fs::read_dir(dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
-        };
-        let paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-        let is_cell = |path: &&PathBuf| path.extension().is_some_and(|ext| ext == "json");
-        let mut cells: Vec<_> = paths.iter().filter(is_cell).collect();
-        cells.sort();
-        let read = |path: &&PathBuf| {
-            let cell = serde_json::from_slice(&fs::read(path)?);
-            cell.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
-        };
-        cells.iter().map(read).collect()
+    /// Reads all cells in `file`, sorted by name. A missing file yields no cells.
+    pub fn read_all(file: &Path) -> anyhow::Result<Vec<Cell>> {
+        Ok(results::read(file)?.into_iter().map(|record| record.result).collect())
     }
 
     /// Returns whether this is an etcd reference run.

@@ -6,7 +6,7 @@ use orrery_plot::markup::{grouped, shorten};
 
 use super::{Cell, Comparison, Recovery, Tally, Validity, comparisons, sorted};
 
-/// Line and column limits for a reason. The full text is in the cell's JSON file.
+/// Line and column limits for a reason. The full text is in the stored result.
 const REASON_LINES: usize = 20;
 const REASON_COLUMNS: usize = 300;
 

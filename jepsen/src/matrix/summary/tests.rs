@@ -97,9 +97,9 @@ fn cells_round_trip_and_rerun_overwrites() {
     orrery.write(&results).unwrap();
     etcd.write(&results).unwrap();
     assert_eq!(Cell::read_all(&results).unwrap(), [etcd, orrery]);
-    fs::write(results.join("zzz.json"), "{").unwrap();
+    std::fs::write(&results, "{").unwrap();
     let error = Cell::read_all(&results).unwrap_err().to_string();
-    assert!(error.contains("zzz.json"), "{error}");
+    assert!(error.contains("results:1"), "{error}");
 }
 
 #[test]

@@ -1,0 +1,107 @@
+//! Stored benchmark results, and the tables that are generated from them.
+//!
+//! Each suite has one file in `benches/results/`, with one [`Record`] per line as JSON. Deleting a
+//! line marks its scenario as not measured.
+
+use std::{fmt::Write as _, fs, io, path::Path};
+
+use anyhow::{Context, Result};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+
+/// Markers around the generated part of a page. Without the second, it extends to the end.
+const BEGIN: &str = "<!-- begin generated -->\n";
+const END: &str = "<!-- end generated -->\n";
+
+/// The latest result of one scenario.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Record<T> {
+    pub scenario: String,
+    /// The commit and the machine are empty if they were not recorded.
+    pub commit: String,
+    pub machine: String,
+    pub result: T,
+}
+
+/// Returns the records in `file`, which need not exist.
+///
+/// # Errors
+/// Fails if the file cannot be read or a line is malformed.
+pub fn read<T: DeserializeOwned>(file: &Path) -> Result<Vec<Record<T>>> {
+    let parse = |(index, line): (usize, &str)| {
+        serde_json::from_str(line).with_context(|| format!("{}:{}", file.display(), index + 1))
+    };
+    read_text(file)?.lines().enumerate().map(parse).collect()
+}
+
+/// Adds `record` to `file`, or replaces that of the same scenario.
+///
+/// # Errors
+/// Fails like [`read`], or if the file cannot be written.
+pub fn save<T: Serialize>(file: &Path, record: &Record<T>) -> Result<()> {
+    let text = read_text(file)?;
+    let old = text.lines().zip(read::<IgnoredAny>(file)?);
+    let kept = old.filter(|(_, old)| old.scenario != record.scenario).map(|(line, _)| line);
+    let new = serde_json::to_string(record)?;
+    let mut lines: Vec<&str> = kept.chain([&*new]).collect();
+    lines.sort_unstable();
+    base::fs::write_atomic(file, lines.join("\n") + "\n", 0o644)
+        .with_context(|| file.display().to_string())
+}
+
+/// Replaces the generated part of `page`, or creates the page.
+///
+/// # Errors
+/// Fails if an existing page has no marker, or cannot be read or written.
+pub fn update_page(page: &Path, generated: &str) -> Result<()> {
+    let old = read_text(page)?;
+    let parts = if old.is_empty() { Some(("", "")) } else { old.split_once(BEGIN) };
+    let (before, rest) =
+        parts.with_context(|| format!("{} has no begin marker", page.display()))?;
+    let after = rest.find(END).map_or("", |end| &rest[end..]);
+    Ok(fs::write(page, format!("{before}{BEGIN}{generated}{after}"))?)
+}
+
+/// Renders a Markdown table. Columns are aligned, since it is also printed to terminals.
+pub fn table<const N: usize>(
+    head: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let top = [head, ["---"; N]].map(|row| row.map(str::to_owned));
+    let rows: Vec<_> = top.into_iter().chain(rows).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let mut text = String::new();
+    for row in &rows {
+        for (column, cell) in row.iter().enumerate() {
+            let _ = write!(text, "| {cell:0$} ", width(column).unwrap_or_default());
+        }
+        text.push_str("|\n");
+    }
+    text
+}
+
+fn read_text(file: &Path) -> Result<String> {
+    match fs::read_to_string(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        text => text.with_context(|| file.display().to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_keeps_the_text_around_the_markers() {
+        let page = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&page, format!("intro\n{BEGIN}old\n{END}notes\n")).unwrap();
+        update_page(page.path(), &table(["a"], [["1".to_owned()]])).unwrap();
+        let expected = format!("intro\n{BEGIN}| a   |\n| --- |\n| 1   |\n{END}notes\n");
+        assert_eq!(fs::read_to_string(&page).unwrap(), expected);
+
+        fs::write(&page, "no marker").unwrap();
+        update_page(page.path(), "new").unwrap_err();
+    }
+}
