@@ -22,19 +22,12 @@ RUN mkdir /authorities
 
 FROM ${BINARY} AS binary
 
+# Unlike the released image, this one has a shell, which compose.yml needs.
 FROM debian:bookworm-slim
-# An unprivileged user that needs only these directories; new volumes mounted here inherit their owner. It is
-# not the default user, because etcd's image runs as root and existing pods and volumes rely on that.
-RUN useradd --system --uid 10001 --home-dir /var/lib/orrery orrery \
-    && install --directory --owner=orrery --mode=0700 /var/lib/orrery \
-    && install --directory --owner=orrery --mode=0755 /certs \
-    && install --directory --mode=0700 /var/lib/etcd
-COPY --from=binary /orrery /usr/local/bin/orrery
+RUN --mount=target=/source --mount=from=binary,source=/orrery,target=/tmp/orrery \
+    dirs=$(/source/deploy/release/image-layout.sh / /tmp/orrery) && chown orrery: $dirs
 # Root CAs for cloud object stores.
 COPY --from=binary /authorities/ /etc/ssl/certs/
-# Pods and scripts expect the binary name, directory and ports of etcd's image. etcdctl is not included; use
-# etcd's image for it.
-RUN ln -s orrery /usr/local/bin/etcd
 WORKDIR /var/lib/etcd
 EXPOSE 2379 2380
 # Like etcd's image, set a command and no entry point, so that `docker run IMAGE etcd --name ...` works.

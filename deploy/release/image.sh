@@ -17,10 +17,11 @@ work=$(mktemp -d -t orrery-root-XXXXXX)
 trap 'rm -rf "$work"' EXIT
 root=$work/root
 
-install -D "$1" "$root/usr/local/bin/orrery"
-install -D "$2" "$root/usr/local/bin/etcdctl"
-ln -s orrery "$root/usr/local/bin/etcd"
-ln -s orrery "$root/usr/local/bin/etcdutl"
+mkdir -p "$root/etc"
+echo root:x:0:0::/root:/sbin/nologin >"$root/etc/passwd"
+echo root:x:0: >"$root/etc/group"
+"$here/image-layout.sh" "$root" "$1" | sed 's/^/./' >"$work/user-dirs"
+install "$2" "$root/usr/local/bin/etcdctl"
 libraries=$(libraries "$1")
 for library in $libraries; do
     install -D "${SYSROOT:-}$library" "$root$library"
@@ -29,21 +30,13 @@ done
 mkdir -p "$root/etc/ssl/certs"
 LC_ALL=C find /usr/share/ca-certificates/mozilla -name '*.crt' -print0 | LC_ALL=C sort -z | xargs -0 awk 1 \
     >"$root/etc/ssl/certs/ca-certificates.crt"
-printf '%s\n' root:x:0:0::/root:/sbin/nologin orrery:x:10001:10001::/var/lib/orrery:/sbin/nologin >"$root/etc/passwd"
-printf '%s\n' root:x:0: orrery:x:10001: >"$root/etc/group"
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
-install -D -m 644 "$here/../../LICENSE" "$root/usr/share/doc/orrery/LICENSE"
 for package in libc6 libstdc++6 ca-certificates; do
     install -D -m 644 "/usr/share/doc/$package/copyright" "$root/usr/share/doc/$package/copyright"
 done
 install -d -m 1777 "$root/tmp"
-install -d -m 700 "$root/var/lib/etcd"
-archive "$root" . >"$work/layer.tar"
-
-# A new volume inherits the owner of its mount point.
-install -d -m 700 "$work/user/var/lib/orrery"
-install -d "$work/user/certs"
-archive "$work/user" --owner=10001 --group=10001 ./certs ./var/lib/orrery >"$work/user.tar"
+archive "$root" --exclude-from="$work/user-dirs" . >"$work/layer.tar"
+archive "$root" --owner=10001 --group=10001 --files-from="$work/user-dirs" >"$work/user.tar"
 tar --concatenate --file "$work/layer.tar" "$work/user.tar"
 
 # As in etcd's image, the user is root, and there is a command but no entry point.

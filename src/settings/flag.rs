@@ -40,6 +40,11 @@ pub struct Flag {
 }
 
 impl Flag {
+    /// Returns whether the value is a number of bytes, which may have a unit.
+    pub fn is_size(&self) -> bool {
+        self.name.ends_with("-bytes")
+    }
+
     /// Returns the flag's `ETCD_*` environment variable.
     pub fn env_var(&self) -> String {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))

@@ -80,7 +80,7 @@ fn row(flag: &Flag, etcd_flags: &[&str]) -> String {
     let Flag { name, default, .. } = flag;
     let variable = flag.env_var();
     let kind = match flag.kind {
-        _ if name.ends_with("-bytes") => "size",
+        _ if flag.is_size() => "size",
         Kind::Text | Kind::Label | Kind::Role | Kind::Any => "string",
         Kind::Bool => "boolean",
         Kind::Uint | Kind::Uint32 | Kind::Int => "integer",

@@ -43,7 +43,7 @@ pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
 
 /// Converts a size with a unit, such as `8GiB`, to bytes if `flag` takes bytes.
 pub(crate) fn in_bytes(flag: &Flag, value: &str) -> Option<String> {
-    let has_unit = flag.name.ends_with("-bytes") && value.ends_with(char::is_alphabetic);
+    let has_unit = flag.is_size() && value.ends_with(char::is_alphabetic);
     size::parse(value).ok().filter(|_| has_unit).map(|bytes| bytes.to_string())
 }
 
