@@ -3,7 +3,7 @@
 #
 #   run.sh ORRERY PEERS [PAGE...]   PEERS is a directory with etcd, etcdctl and etcdutl
 #                                   PAGE is, for example, operate/backup; default: all how-to pages
-#                                   or advice/NAME, a scenario in this directory; see advice.bash
+#                                   or advice/NAME or formats/NAME, a scenario in this directory; see advice.bash and formats.bash
 #
 # The `sh` blocks of a page run in order in one shell, in an empty directory and in new network and
 # PID namespaces. The first failing command fails the page. HTML comments control the test:
@@ -46,7 +46,7 @@ run_page() {
     ln -s "$2"/{etcd,etcdctl,etcdutl} "$work/bin"
     # An empty environment keeps the caller's ETCD_* and proxy variables out of the test.
     (cd "$work" && isolated env -i PATH="$work/bin:$PATH" HOME="$work" TMPDIR="$work" \
-        VARIANT="$VARIANT" EARLIER_BIN="${EARLIER_BIN:-}" FAULTS_LIBRARY="${FAULTS_LIBRARY:-}" \
+        VARIANT="$VARIANT" RECORD="${RECORD:-}" EARLIER_BIN="${EARLIER_BIN:-}" FAULTS_LIBRARY="${FAULTS_LIBRARY:-}" \
         "$here/run.sh" --inside "$3") </dev/null >"$work/output" 2>&1 || status=$?
     if [ $status = 0 ]; then
         grep '^SKIPPED ' "$work/output" || true
@@ -64,9 +64,9 @@ case ${1:-} in
     ip link set lo up
     # shellcheck source=tests/manual/functions.bash
     . "$here/functions.bash"
-    if [[ $2 == advice/* ]]; then
-        # shellcheck source=tests/manual/advice.bash
-        . "$here/advice.bash"
+    if [[ $2 == advice/* || $2 == formats/* ]]; then
+        # shellcheck source=/dev/null
+        . "$here/${2%/*}.bash"
         script=$(basename "$2").sh
         cp "$here/$2.sh" "$script"
     else
@@ -96,7 +96,7 @@ shift 2
 
 pages=() total_run=0 total_excluded=0
 for page; do
-    [[ $page != advice/* ]] || { pages+=("$page"); continue; }
+    [[ $page != advice/* && $page != formats/* ]] || { pages+=("$page"); continue; }
     page=${page##*docs/}
     page=${page%.md}
     counts=$(extract "$page" -v count=1)
