@@ -2,47 +2,59 @@
 # `make test`: the checks that every change must pass. Each guarantee is tested once, at the cheapest level;
 # `make test-long` has the rest. Steps that this machine cannot run are skipped and listed at the end.
 set -uo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/.." || exit
 . tests/steps.sh
 
-# The cases of the released build read JSON with it.
-command -v jq >/dev/null || tests/install-packages.sh jq
-step check make --no-print-directory check
-step client-lints tests/clients/lint.sh
-# The etcd that the scripts of conformance run against, too.
-if command -v go >/dev/null; then
-    step peers make --no-print-directory peers
-fi
+make=(make --no-print-directory)
+# Cargo replaces its binary whenever it runs.
+server=$reports/orrery
+cases=${CASES:-../shared/cases}
+
+build() {
+    cargo test --no-run --workspace && cp "$CARGO_TARGET_DIR/debug/orrery" "$server"
+}
+
+lints() {
+    step check nice -n 19 "${make[@]}" check
+    step client-lints nice -n 19 tests/clients/lint.sh
+    step go-check nice -n 19 "${make[@]}" go-check
+    step reports tests/steps-test.sh
+    step fuzz-build nice -n 19 fuzz/run smoke-build
+}
+
+# These do not run cargo, so they need not wait for the lints' lock on the build directory.
+client_tests() {
+    step go-helpers "${make[@]}" go-helpers
+    step interop "${make[@]}" ORRERY_BIN="$server" interop
+    step manual "${make[@]}" ORRERY_BIN="$server" manual-test
+    step formats "${make[@]}" ORRERY_BIN="$server" formats-test
+    # What people have: its commands, and members of it beside members of this build.
+    if [ -x "$cases/run" ]; then
+        step released "$cases/run" "$server" released
+    else
+        skip "compatibility with the released build: CASES names no directory with its cases"
+    fi
+}
+
+step peers "${make[@]}" peers
 if [ -z "${PROMETHEUS:-}" ] && prometheus=$(tests/get-prometheus.sh); then
     export PROMETHEUS=$prometheus
 fi
 # The tests of power loss use some of the harness's tools, too; without them they say what they skip.
 jepsen/install-tools.sh || true
-# One build for everything: it makes the binary, too, which the Go tests then use.
-step tests make --no-print-directory rust-tests
+step build build
+step tests "${make[@]}" rust-tests
+
+# The client tests mostly wait, so the lints use the idle CPU time. Unlike a background job, a pipeline ends on Ctrl-C.
+{ lints >"$reports/lints.out" 2>&1; } | client_tests
+cat "$reports/lints.out"
+
 step fuzz fuzz/run smoke
-if command -v go >/dev/null; then
-    step go-check make --no-print-directory go-check
-    step go-helpers make --no-print-directory go-helpers
-    step interop make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" interop
-    step manual make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" manual-test
-    step recovery make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" recovery SEEDS=10
-else
-    skip "Go lints, clientv3, etcdctl, the manual and the comparison with etcd: Go is not installed"
-fi
-# What people have: its data, its commands, and members of it beside members of this build.
-cases=${CASES:-../shared/cases}
-if [ ! -x "$cases/run" ]; then
-    skip "compatibility with the released build: CASES names no directory with its cases"
-elif ! command -v go >/dev/null; then
-    skip "compatibility with the released build: its cases need Go, which is not installed"
-else
-    step released "$cases/run" "$CARGO_TARGET_DIR/debug/orrery" released
-fi
+step recovery "${make[@]}" ORRERY_BIN="$server" recovery SEEDS=10
 # Members in namespaces and on disks of their own, broken on purpose.
-if [ "$(id -u)" = 0 ] && make --no-print-directory jepsen-probe; then
+if [ "$(id -u)" = 0 ] && "${make[@]}" jepsen-probe; then
     # Always the same seeds: what a change is judged by.
-    step jepsen make --no-print-directory jepsen-smoke SEED=1 SAMPLE=1
+    step jepsen "${make[@]}" jepsen-smoke SEED=1 SAMPLE=1
 else
     skip "the fault tests under jepsen/: they need root, and all that jepsen-probe looks for"
 fi

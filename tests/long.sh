@@ -29,6 +29,7 @@ for name; do
 done
 
 make --no-print-directory setup || exit
+tests/get-go.sh >/dev/null
 if [ -z "${PROMETHEUS:-}" ] && prometheus=$(tests/get-prometheus.sh); then
     export PROMETHEUS=$prometheus
 fi

@@ -1,43 +1,54 @@
-# What `make test` and `make test-long` run their steps with. They source this.
+#!/bin/bash
+# Runs the steps of `make test`, `make test-fast` and `make test-long`, which source this, and reports on them.
+#
+# A test that cannot run prints a line `SKIPPED NAME: REASON`. nextest hides the output of passing tests, so Rust tests
+# also append it to the file in ORRERY_SKIP_LOG.
 
-output=$(mktemp -t orrery-test-XXXXXX)
-trap 'rm -f "$output"' EXIT
-failed=()
-times=()
-# The last lines of each failed step, which are otherwise far from the end of a CI log.
-excerpts=()
+reports=$(mktemp -d -t orrery-test-XXXXXX)
+trap 'rm -rf "$reports"' EXIT
+expected_skips=$(dirname "${BASH_SOURCE[0]}")/expected-skips.txt
+export ORRERY_SKIP_LOG=$reports/skips.log
+touch "$ORRERY_SKIP_LOG" "$reports/steps"
 
-# Runs one step; the ones after a failed step still run.
+# step NAME COMMAND...: the steps after a failed one still run. It may be called in the background.
 step() {
-    local name=$1 start=$SECONDS result=passed earlier_lines
+    local name=$1 result=passed TIMEFORMAT='%0R %0U %0S'
     shift
     echo "=== $name"
-    earlier_lines=$(wc -l <"$output")
-    if ! "$@" 2>&1 | tee -a "$output"; then
-        failed+=("$name")
-        result=FAILED
-        excerpts+=("=== last lines of $name" "$(tail -n "+$((earlier_lines + 1))" "$output" | tail -n 15)")
-    fi
-    times+=("$name|$((SECONDS - start))|$result")
+    echo "$name" >>"$reports/steps"
+    { time "$@" 2>&1 | tee "$reports/$name.log"; } 2>"$reports/$name.time" || result=FAILED
+    echo "$result" >"$reports/$name.result"
 }
 
+# skip NAME: REASON
 skip() {
-    echo "SKIPPED $*" | tee -a "$output"
+    echo "SKIPPED $*" | tee -a "$ORRERY_SKIP_LOG"
 }
 
-# Says what was not tested, how long each step took and what failed; fails if something did.
+# finish TITLE: lists what was skipped, how long each step took and what failed. Fails if a step did, or with CI=true
+# if a skip is not in expected-skips.txt.
 finish() {
-    local what=$1 skipped
-    skipped=$(grep -c '^ *SKIPPED ' "$output")
+    local name result wall user system failed=() skipped unexpected
+    mapfile -t skipped < <(LC_ALL=C sed -sn 's/^[[:space:]]*SKIPPED:\? //p' "$reports"/*.log | sort -u)
     echo
-    if [ "$skipped" -gt 0 ]; then
-        echo "NOT TESTED HERE, $skipped parts:"
-        sed -n 's/^ *SKIPPED /  - /p' "$output"
+    [ "${#skipped[@]}" = 0 ] || printf '%s\n' "NOT TESTED HERE, ${#skipped[@]} parts:" "${skipped[@]/#/  - }"
+    while read -r name; do
+        result=$(cat "$reports/$name.result" 2>/dev/null) || result=UNFINISHED
+        read -r wall user system < <(tail -n 1 "$reports/$name.time")
+        printf '  %-26s %6d s %6d s of CPU  %s\n' "$name" "${wall:-0}" $((user + system)) "$result"
+        [ "$result" = passed ] || failed+=("$name")
+    done <"$reports/steps"
+    # These are otherwise far from the end of a CI log.
+    for name in "${failed[@]}"; do
+        echo "=== last lines of $name"
+        tail -n 15 "$reports/$name.log"
+    done
+    grep -ahE '^ *(--- FAIL:|FAIL \[)' "$reports"/*.log | sort -u
+    unexpected=$(printf '%s\n' "${skipped[@]}" | grep -vEf <(grep '^[^#]' "$expected_skips"))
+    if [ "${CI:-}" = true ] && [ -n "$unexpected" ]; then
+        printf '=== skipped, but not in %s\n%s\n' "$expected_skips" "$unexpected"
+        failed+=(unexpected-skips)
     fi
-    printf '%s\n' "${times[@]}" | awk -F'|' 'NF { printf "  %-26s %6d s  %s\n", $1, $2, $3 }'
-    [ "${#failed[@]}" -eq 0 ] || printf '%s\n' "${excerpts[@]}"
-    # The failed Rust and Go tests, whose names may precede thousands of log lines.
-    grep -aE '^ *(--- FAIL:|FAIL \[)' "$output" | sort -u
-    echo "$what: $((SECONDS / 60)) min $((SECONDS % 60)) s; $skipped parts skipped; failed: ${failed[*]:-nothing}"
+    echo "$1: $((SECONDS / 60)) min $((SECONDS % 60)) s; ${#skipped[@]} parts skipped; failed: ${failed[*]:-nothing}"
     [ "${#failed[@]}" -eq 0 ]
 }

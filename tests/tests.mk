@@ -5,6 +5,7 @@
 # ETCD: the etcd binary to compare with, instead of the one built by `make peers`.
 
 PEERS = $$(tests/interop/build-peers.sh)
+GO_TEST = $(CURDIR)/tests/go-test.sh
 PROCESSES = cargo test --test processes --
 # The release build, for benchmarks and packaging tests.
 SHIPPED_BIN = $${ORRERY_BIN:-$$($(MAKE) --no-print-directory build >&2 && echo $(ORRERY))}
@@ -19,12 +20,13 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart
 .PHONY: $(BY_CARGO) peers go-check go-helpers interop interop-older manual-test recovery recovery-broken
-.PHONY: advice-test runbook-test web-ui-test helm-test encryption-kills
+.PHONY: formats-test advice-test runbook-test web-ui-test helm-test encryption-kills
 .PHONY: many-leases memory-limit clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
 # Builds the reference etcd (1 minute, then cached).
 peers:
+	@tests/get-go.sh >/dev/null
 	@tests/interop/build-peers.sh
 
 # Checks formatting and lints of the Go code.
@@ -35,12 +37,12 @@ go-check:
 
 # Unit tests of the Go load generators and mocks.
 go-helpers:
-	cd tests && go test -count=1 ./gray ./members ./objects ./kubernetes/load ./kubernetes/plane
+	cd tests && $(GO_TEST) -count=1 ./gray ./members ./objects ./kubernetes/load ./kubernetes/plane
 
 # Go clientv3, etcdctl, and migration from and to etcd.
 interop:
 	peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cd tests/interop \
-		&& ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -parallel 4 -timeout 40m ./...
+		&& ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server $(GO_TEST) -count=1 -parallel 4 -timeout 40m ./...
 
 # The web UI in Chromium: light and dark, phone to desktop (SCREENSHOTS=DIR keeps the images).
 web-ui-test:
@@ -58,6 +60,10 @@ interop-older:
 manual-test: ## run the commands in the manual (PAGES=operate/backup selects pages)
 	peers=$(PEERS) && server=$(TESTED_BIN) && tests/manual/run.sh "$$server" "$$peers" $(PAGES)
 
+# Opens data that the released builds wrote; see tests/fixtures/data/README.md.
+formats-test:
+	@$(MAKE) --no-print-directory manual-test PAGES='$(patsubst tests/manual/%.sh,%,$(wildcard tests/manual/formats/*.sh))'
+
 # Causes each finding of `orrery status`, and follows its advice (SCENARIOS=quota).
 advice-test:
 	peers=$(PEERS) && server=$(TESTED_BIN) && tests/manual/run-advice.sh "$$server" "$$peers" $(SCENARIOS)
@@ -69,7 +75,7 @@ runbook-test:
 
 RECOVERY = peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cargo build --quiet -p orrery-clockshim && cd tests/recovery \
 	&& ETCD=$$peers/etcd ORRERY_BIN=$$server CLOCK_SHIM=$(CARGO_TARGET_DIR)/debug/liborrery_clockshim.so \
-	SEEDS=$(or $(SEEDS),500) go test -count=1 -parallel 6 -timeout 5h
+	SEEDS=$(or $(SEEDS),500) $(GO_TEST) -count=1 -parallel 6 -timeout 5h
 
 # Backup, undo, joins and migration under faults, checked against a model (SEEDS=500, SEED=1, FAVOUR=step).
 recovery:
@@ -82,12 +88,12 @@ recovery-broken:
 # Kills members during conversions, rotations, snapshots and restore tests, and searches their files (KILLS=100).
 encryption-kills:
 	server=$$(realpath $(TESTED_BIN)) && cd tests/interop && ENCRYPTION_KILLS=$(or $(KILLS),100) ORRERY_BIN=$$server \
-		go test -count=1 -v -timeout 60m -run NoKillLoses .
+		$(GO_TEST) -count=1 -v -timeout 60m -run NoKillLoses .
 
 # 100,000 leases and 100,000 watches on one connection, across a leader failure.
 many-leases:
 	peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tests/interop && ORRERY_MANY=100000 \
-		ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -v -timeout 20m -run ManyLeasesAndWatches .
+		ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server $(GO_TEST) -count=1 -v -timeout 20m -run ManyLeasesAndWatches .
 
 # Three members, each limited to 256 MiB, serve 1 million keys under load (root).
 memory-limit: setup

@@ -96,6 +96,11 @@ fn check(path: &Path, text: &str) -> Vec<String> {
             errors.add(pos, format!("`{name}`: name the type by its standard term"));
         }
     }
+    if is_under(path, &["src", "tests/processes", "tests/pure", "tests/simulation"]) {
+        for pos in occurrences(text, "SKIPPED") {
+            errors.add(pos, "nextest hides this output; use `testkit::machine::skip`".into());
+        }
+    }
     check_lines(text, &mut errors);
     check_functions(text, &mut errors);
     // Tests come last in a file and are exempt from the remaining rules.

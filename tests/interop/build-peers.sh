@@ -3,6 +3,7 @@
 # pins, and prints the directory of the binaries (etcd, etcdctl, etcdutl). Once built, it is fast.
 #
 #   build-peers.sh [benchmark]     with etcd's load generator, too
+#   build-peers.sh etcdctl         only the client
 set -eu
 cd "$(dirname "$0")"
 
@@ -18,8 +19,9 @@ build() {
     mv "$peers/$1.$$" "$peers/$1"
 }
 
-build etcd go.etcd.io/etcd/server/v3
 build etcdctl go.etcd.io/etcd/etcdctl/v3
+[ "${1:-}" != etcdctl ] || exec echo "$peers"
+build etcd go.etcd.io/etcd/server/v3
 build etcdutl go.etcd.io/etcd/etcdutl/v3
 [ "${1:-}" != benchmark ] || build benchmark go.etcd.io/etcd/v3/tools/benchmark
 echo "$peers"

@@ -40,7 +40,7 @@ func startBrokenWatcher(t *testing.T, size int, failpoints string, flags ...stri
 	}
 	check(t, c.Start(flags...))
 	if failpoints != "" && !strings.Contains(c.Members[0].LogEnd(1000), "failpoint enabled") {
-		t.Skip("SKIPPED: this build cannot be broken on purpose")
+		t.Skip("this build cannot be broken on purpose")
 	}
 	return &watcher{c, members.Tool{Binary: orrery(t), Flags: []string{
 		"--endpoints=" + strings.Join(c.Endpoints(), ","), "--dial-timeout=20s",

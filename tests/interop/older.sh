@@ -41,6 +41,6 @@ failed=0
 for etcd in "${sources[@]}"; do
     "$etcd" --version | sed -n 1p
     ADOPTION_SEEDS=$seeds ETCD=$etcd ETCDCTL=$peers/etcdctl ORRERY_BIN=$server \
-        go test -count=1 -parallel 4 -timeout 40m -run "^($tests)\$" . || failed=1
+        ../go-test.sh -count=1 -parallel 4 -timeout 40m -run "^($tests)\$" . || failed=1
 done
 exit "$failed"

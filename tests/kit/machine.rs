@@ -51,6 +51,22 @@ pub fn announce(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
+/// Reports that the current test, or a part of it, cannot run here. `tests/steps.sh` lists these.
+///
+/// # Panics
+/// Panics if the file in `ORRERY_SKIP_LOG` cannot be written, since the test would pass unnoticed.
+pub fn skip(reason: &str) {
+    let thread = std::thread::current();
+    let line =
+        format!("SKIPPED {}: {}", thread.name().unwrap_or("a test"), reason.replace('\n', " "));
+    announce(&line);
+    if let Some(path) = std::env::var_os("ORRERY_SKIP_LOG") {
+        let mut log = File::options().append(true).open(path).expect("skip log exists");
+        // One write, so that concurrent tests do not interleave.
+        log.write_all(format!("{line}\n").as_bytes()).expect("skip log is writable");
+    }
+}
+
 /// Returns the peak RSS of a running process, in bytes.
 pub fn peak_resident_bytes(pid: u32) -> u64 {
     status_bytes(pid, "VmHWM:")

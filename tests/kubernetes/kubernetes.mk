@@ -47,12 +47,12 @@ kubernetes-control-plane:
 kubernetes-migration:
 	peers=$(PEERS) && programs=$(KUBERNETES) && server=$$(realpath $(TESTED_BIN)) && cd tests/kubernetes \
 		&& ORRERY_BIN=$$server ETCD_BIN=$$peers KUBE_BIN=$$programs \
-		go test -count=1 -timeout 30m -v -run 'Migration|Blame' ./kubeadm
+		$(GO_TEST) -count=1 -timeout 30m -v -run 'Migration|Blame' ./kubeadm
 
 # Starts, joins, copies and rolls back members as kubeadm, k3s and RKE2 do (3 minutes; ORRERY_COPIES=4).
 kubernetes-kubeadm:
 	server=$$(realpath $(TESTED_BIN)) && cd tests/kubernetes \
-		&& ORRERY_BIN=$$server go test -count=1 -timeout 40m ./kubeadm
+		&& ORRERY_BIN=$$server $(GO_TEST) -count=1 -timeout 40m ./kubeadm
 
 # Kubernetes' test/integration/etcd (5 minutes, plus 10 for the first build).
 kubernetes-integration:

@@ -31,7 +31,11 @@ use members::{Cluster, Setup};
 use run::{NoFaults, Outcome};
 use script::{Case, Exchange, Script};
 use server::Server;
-use testkit::{machine::announce, members, peers::etcd};
+use testkit::{
+    machine::{announce, skip},
+    members,
+    peers::etcd,
+};
 
 #[test]
 fn state_machine_conforms() {
@@ -81,7 +85,7 @@ async fn conforms_under_faults() {
 #[ignore = "long"]
 async fn etcd_conforms() {
     let Some(binary) = etcd() else {
-        return announce("SKIPPED etcd conformance: no etcd (set ETCD, or run make peers)");
+        return skip("etcd conformance: no etcd (set ETCD, or run make peers)");
     };
     let setup = || {
         let mut setup = Setup::new(1);
@@ -98,7 +102,7 @@ async fn etcd_conforms() {
 #[tokio::test]
 async fn random_programs_match_etcd() {
     let Some(etcd) = etcd() else {
-        return announce("SKIPPED random programs: no etcd (set ETCD, or run make peers)");
+        return skip("random programs: no etcd (set ETCD, or run make peers)");
     };
     let number = |name: &str, default: u64| {
         let value = env::var(name).ok().filter(|text| !text.is_empty());

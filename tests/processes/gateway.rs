@@ -14,7 +14,7 @@ use std::{env, path::PathBuf};
 
 use members::{Cluster, Setup};
 use samples::Samples;
-use testkit::{http, machine::announce, members, peers::etcd};
+use testkit::{http, machine::skip, members, peers::etcd};
 
 #[tokio::test]
 async fn responses_match_golden_file() {
@@ -28,7 +28,7 @@ async fn responses_match_golden_file() {
 #[tokio::test]
 async fn golden_file_matches_etcd() {
     let Some(etcd) = etcd() else {
-        return announce("SKIPPED gateway samples on etcd: no etcd (set ETCD, or run make peers)");
+        return skip("gateway samples on etcd: no etcd (set ETCD, or run make peers)");
     };
     let mut setup = Setup::new(1);
     setup.binary = etcd;
@@ -47,7 +47,7 @@ async fn start_both(flags: &[&str]) -> Vec<Cluster> {
     let mut clusters = vec![start_orrery(flags).await];
     match etcd() {
         Some(binary) => clusters.push(start(binary, flags).await),
-        None => announce("SKIPPED HTTP tests on etcd: no etcd (set ETCD, or run make peers)"),
+        None => skip("HTTP tests on etcd: no etcd (set ETCD, or run make peers)"),
     }
     clusters
 }

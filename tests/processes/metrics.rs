@@ -9,7 +9,7 @@ use std::{
 
 use etcd_client::{AlarmAction, AlarmType, Compare, CompareOp, MemberAddOptions, Txn, TxnOp};
 use members::{Cluster, Setup};
-use testkit::{http, machine::announce, members, peers};
+use testkit::{http, machine::skip, members, peers};
 
 /// etcd metrics that Orrery does not export, with the reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
@@ -246,7 +246,7 @@ async fn exposed_families_are_documented() {
 #[tokio::test]
 async fn golden_list_matches_etcd() {
     let Some(etcd) = peers::etcd() else {
-        return announce("SKIPPED etcd metric list: no etcd (run make peers)");
+        return skip("etcd metric list: no etcd (run make peers)");
     };
     let golden = include_str!("../golden/metrics.txt");
     let golden: BTreeMap<&str, &str> = golden
@@ -315,7 +315,7 @@ async fn values_match_workload() {
 #[tokio::test]
 async fn expected_values_match_etcd() {
     let Some(etcd) = peers::etcd() else {
-        return announce("SKIPPED etcd metric values: no etcd (run make peers)");
+        return skip("etcd metric values: no etcd (run make peers)");
     };
     let mut setup = Setup::new(1);
     setup.binary = etcd;

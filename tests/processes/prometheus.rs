@@ -23,7 +23,7 @@ use nix::{
     sys::statvfs::statvfs,
 };
 use serde_json::Value;
-use testkit::{http, machine::announce, members, port::Port};
+use testkit::{http, machine::skip, members, port::Port};
 use tokio::{sync::Mutex, time::sleep};
 
 /// The scrape job name.
@@ -220,7 +220,7 @@ fn find_prometheus() -> Option<PathBuf> {
     };
     let path = from_env.or_else(installed);
     if path.is_none() {
-        announce("SKIPPED Prometheus: not found (apt-get install prometheus, or set PROMETHEUS)");
+        skip("Prometheus: not found (apt-get install prometheus, or set PROMETHEUS)");
     }
     path
 }

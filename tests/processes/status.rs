@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::cluster::listed::{Listed, until};
 use testkit::{
     disk::Disk,
-    machine::announce,
+    machine::{announce, skip},
     members::{Cluster, Setup},
     peers,
 };
@@ -86,7 +86,7 @@ async fn works_without_a_quorum() {
 
 #[tokio::test]
 async fn works_with_etcd() {
-    let Some(binary) = peers::etcd() else { return announce("SKIPPED status of etcd: no etcd") };
+    let Some(binary) = peers::etcd() else { return skip("status of etcd: no etcd") };
     let mut setup = Setup::new(3);
     setup.binary = binary;
     follows_a_cluster_down_to_one_member(setup.start().await, "etcd 3.", "`etcdctl member remove ")
@@ -106,7 +106,7 @@ async fn names_a_full_disk() {
     let mut setup = Setup::new(1);
     let disk = match Disk::create_mib(setup.data_dirs[0].parent().unwrap(), "disk", 512) {
         Ok(disk) => disk,
-        Err(error) => return announce(&format!("SKIPPED status of a full disk: {error}")),
+        Err(error) => return skip(&format!("status of a full disk: {error}")),
     };
     setup.data_dirs[0] = disk.path().join("data");
     let mut cluster = setup.start().await;

@@ -136,7 +136,7 @@ func run(seed int, failpoints, favoured string) (failure any, trace string) {
 func requireBinaries(t *testing.T) {
 	for _, variable := range []string{"ORRERY_BIN", "ETCD", "CLOCK_SHIM"} {
 		if os.Getenv(variable) == "" {
-			t.Skipf("SKIPPED: %s is not set; run `make recovery`", variable)
+			t.Skipf("%s is not set; run `make recovery`", variable)
 		}
 	}
 }

@@ -25,7 +25,7 @@ pub(crate) const BASE: &[(&str, &str)] = &[
     ("rate_limit", "types proto"),
     ("health", "types proto"),
     ("data_dir", "fs encryption types proto permissions"),
-    ("network", "fs tls permissions dependency"),
+    ("network", "fs proto tls permissions dependency"),
     ("tool", "fs network proto tls duration secrets small_file"),
 ];
 

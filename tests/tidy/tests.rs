@@ -66,6 +66,7 @@ fn detects_restricted_patterns() {
     );
     lint("src/cli/config/raw.rs", "std::env::vars_os()", None);
     lint("src/base/tls.rs", "env!(X)", None);
+    lint("tests/processes/auth.rs", "eprintln!(\"SKIPPED\")", Some("`testkit::machine::skip`"));
     let unwrap = "outside tests, return the error or use `expect` with a reason";
     lint("src/base/tls.rs", "read(path).unwrap();", Some(unwrap));
     lint("src/base/tls.rs", "read(path).unwrap_or(0);", None);

@@ -305,7 +305,7 @@ async fn member_with_minority_digest_exits() {
     cluster.set_environment(&[("FAILPOINTS", "value-changed=return")]);
     cluster.restart(&[outlier]).await.unwrap();
     if !cluster.log(outlier).contains("failpoint enabled") {
-        return testkit::machine::announce("SKIPPED: the server under test has no failpoints");
+        return testkit::machine::skip("the server under test has no failpoints");
     }
     put(&cluster, leader, "to be changed").await;
     assert!(!cluster.wait_exit(outlier).await.success());

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use testkit::{
     disk::Disk,
-    machine::announce,
+    machine::skip,
     members::{Cluster, Setup},
 };
 
@@ -31,8 +31,7 @@ impl Fixture {
         let (mut setup, mut disks) = (Setup::new(size), Vec::new());
         for (i, dir) in setup.data_dirs.iter_mut().enumerate() {
             let result = Disk::create_mib(dir.parent().unwrap(), &format!("disk{i}"), mebibytes);
-            let disk =
-                result.inspect_err(|err| announce(&format!("SKIPPED: no disk: {err}"))).ok()?;
+            let disk = result.inspect_err(|err| skip(&format!("no disk: {err}"))).ok()?;
             *dir = disk.path().join("data");
             disks.push(disk);
         }

@@ -91,7 +91,7 @@ async fn limited_members_serve_keys_under_load() {
     let create = |member| Cgroup::create(&format!("orrery-{}-{member}", process::id()));
     let groups = match (0..3).map(create).collect::<io::Result<Vec<_>>>() {
         Ok(groups) => groups,
-        Err(error) => return machine::announce(&format!("SKIPPED: no memory cgroup: {error}")),
+        Err(error) => return machine::skip(&format!("no memory cgroup: {error}")),
     };
     let dir = tempfile::tempdir().unwrap();
     let cluster = start_in(&groups, dir.path()).await;

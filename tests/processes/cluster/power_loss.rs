@@ -42,7 +42,7 @@ impl Disks {
             Ok(disks) => Some(Disks { disks, root }),
             Err(error) => {
                 let rounds = machine::fault_rounds();
-                machine::announce(&format!("SKIPPED {rounds} rounds of {test}: {error:#}"));
+                machine::skip(&format!("{rounds} rounds of {test}: {error:#}"));
                 None
             }
         }
@@ -99,7 +99,7 @@ async fn survives_power_loss_of_all_members() {
 async fn detects_missing_fsync() {
     let _lock = machine::exclusive();
     if !Path::new(NO_SYNC_LIBRARY).exists() {
-        machine::announce(&format!("SKIPPED power loss control: no {NO_SYNC_LIBRARY}"));
+        machine::skip(&format!("power loss control: no {NO_SYNC_LIBRARY}"));
         return;
     }
     let Some(disks) = Disks::create("power loss control") else { return };

@@ -194,7 +194,7 @@ async fn full_disk_raises_alarm_without_crash() {
     let root = setup.data_dirs[0].parent().unwrap().to_owned();
     let disk = match Disk::create(&root, "small", 2) {
         Ok(disk) => disk,
-        Err(err) => return eprintln!("SKIPPED: no disk: {err}"),
+        Err(err) => return testkit::machine::skip(&format!("no disk: {err}")),
     };
     setup.data_dirs[0] = disk.path().join("data");
     setup.flags.push("--auto-disarm-nospace".to_owned());

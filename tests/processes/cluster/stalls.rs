@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use testkit::{
-    machine::announce,
+    machine::skip,
     members::{Cluster, Setup},
 };
 
@@ -25,7 +25,7 @@ async fn stalling() -> Option<Cluster> {
     setup.environment.push(("FAILPOINTS".into(), "apply-stalled=pause;sync-stalled=pause".into()));
     let cluster = setup.start().await;
     if !cluster.log(0).contains("failpoint enabled") {
-        announce("SKIPPED: the server under test has no failpoints");
+        skip("the server under test has no failpoints");
         return None;
     }
     Some(cluster)

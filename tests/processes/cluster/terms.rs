@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{Client, GetOptions, Txn, TxnOp};
 use tokio::time::sleep;
 
-use testkit::{machine::announce, members::Cluster};
+use testkit::{machine::skip, members::Cluster};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,7 +28,7 @@ async fn stale_read_carries_applied_term() {
     cluster.set_environment(&[("FAILPOINTS", "apply-stalled=pause")]);
     cluster.restart(&[slow]).await.unwrap();
     if !cluster.log(slow).contains("failpoint enabled") {
-        return announce("SKIPPED: the server under test has no failpoints");
+        return skip("the server under test has no failpoints");
     }
     let mut lagging = cluster.client(slow).await;
     let put = lagging.put("primary", "db1", None).await.unwrap();

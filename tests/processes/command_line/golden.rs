@@ -13,7 +13,7 @@ use std::{
 use tempfile::TempDir;
 
 use super::{invalid_input::run_failing, orrery};
-use testkit::{machine::announce, peers};
+use testkit::{machine::skip, peers};
 
 const FLAGS: &str = include_str!("../../golden/flags.txt");
 const ERRORS: &str = include_str!("../../golden/refusals.txt");
@@ -107,7 +107,7 @@ fn error_message(code: &str, stderr: &str) -> Option<String> {
 #[ignore = "needs an etcd: make golden"]
 fn golden_files_match_etcd() {
     let Some(etcd) = peers::etcd() else {
-        return announce("SKIPPED etcd's own flags: no etcd");
+        return skip("etcd's own flags: no etcd");
     };
     let help = Command::new(&etcd).arg("--help").output().unwrap();
     let help = [help.stdout, help.stderr].concat();

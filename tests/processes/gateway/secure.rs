@@ -15,9 +15,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::{
-    announce, etcd,
+    etcd,
     http::{Request, Response, exchange},
     members::{Cluster, Setup, server_under_test},
+    skip,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
@@ -150,7 +151,7 @@ async fn authenticates_by_token_not_certificate() {
 #[tokio::test]
 async fn etcd_authenticates_by_token_not_certificate() {
     let Some(etcd) = etcd() else {
-        return announce("SKIPPED tokens on etcd: no etcd (set ETCD, or run make peers)");
+        return skip("tokens on etcd: no etcd (set ETCD, or run make peers)");
     };
     for tokens in TOKENS {
         check(etcd.clone(), tokens).await;

@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::json;
 use tempfile::TempDir;
-use testkit::machine::announce;
+use testkit::machine::skip;
 
 const REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
 const ROUND_TRIPS: [[u64; 3]; 3] = [[1, 84, 158], [84, 1, 226], [158, 226, 1]];
@@ -23,7 +23,7 @@ pub(crate) fn find_binary(name: &str) -> Option<PathBuf> {
     let etcd = testkit::peers::etcd();
     let binary = etcd.map(|etcd| etcd.with_file_name(name)).filter(|path| path.is_file());
     if binary.is_none() {
-        announce(&format!("SKIPPED {name} on the emulated WAN: no etcd"));
+        skip(&format!("{name} on the emulated WAN: no etcd"));
     }
     binary
 }

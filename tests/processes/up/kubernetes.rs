@@ -1,6 +1,6 @@
 //! Tests of `orrery up --kubernetes`.
 
-use std::{fs, io::Write, os::unix::fs::PermissionsExt, path::PathBuf};
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -25,9 +25,7 @@ fn find_binaries() -> Option<PathBuf> {
     let path = std::env::var_os("KUBE_BIN").filter(|path| !path.is_empty()).map(PathBuf::from);
     let bin = path.or_else(cached);
     if bin.is_none() {
-        // Write to stderr directly, because a passing test's output is captured.
-        let reason = "no Kubernetes binaries (run tests/kubernetes/build.sh)";
-        let _ = writeln!(std::io::stderr(), "SKIPPED control plane test: {reason}");
+        testkit::machine::skip("no Kubernetes binaries (run tests/kubernetes/build.sh)");
     }
     bin
 }

@@ -176,9 +176,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file_system = statfs(dir.path()).unwrap().filesystem_type();
         if ![EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC].contains(&file_system) {
-            return testkit::machine::announce(
-                "SKIPPED page cache misses: TMPDIR must be ext4 or XFS",
-            );
+            return testkit::machine::skip("page cache misses: TMPDIR must be ext4 or XFS");
         }
         let path = dir.path().join("file");
         fs::write(&path, [7; 4096]).unwrap();

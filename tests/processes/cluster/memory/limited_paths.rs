@@ -25,7 +25,7 @@ struct Limited {
 impl Limited {
     async fn start(name: &str) -> Option<Limited> {
         let group = Cgroup::create(&format!("orrery-{}-{name}", process::id()));
-        let skip = |error| machine::announce(&format!("SKIPPED: no memory cgroup: {error}"));
+        let skip = |error| machine::skip(&format!("no memory cgroup: {error}"));
         let (group, dir) = ([group.map_err(skip).ok()?], tempfile::tempdir().unwrap());
         Some(Limited { cluster: start_in(&group, dir.path()).await, dir, _group: group })
     }
