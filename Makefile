@@ -8,6 +8,8 @@ export CARGO_TARGET_DIR ?= $(CACHE)/target
 ORRERY := $(CARGO_TARGET_DIR)/release/orrery
 # `make quick` copies its binary here, where later cargo builds do not overwrite it.
 QUICK_BIN := $(CACHE)/bin/orrery
+# The same for `make run`.
+RUN_BIN := $(CACHE)/run/orrery
 RELEASE := deploy/out/release
 PGO := $(CACHE)/pgo
 TOOLS := $(CACHE)/tools
@@ -18,7 +20,15 @@ NEXTEST := $(TOOLS)/bin/cargo-nextest
 # RocksDB is built separately, unless ROCKSDB_LIB_DIR provides one. Linking that library needs lld, which
 # Rust uses by default only on amd64.
 OWN_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),,$(filter Linux-x86_64,$(shell uname -s)-$(shell uname -m)))
-ROCKSDB := $(if $(OWN_ROCKSDB),deploy/rocksdb/build.sh '$(CACHE)/rocksdb' >/dev/null,true)
+BUILD_ROCKSDB := deploy/rocksdb/build.sh '$(CACHE)/rocksdb'
+# Builds it if `prepare` has found no prebuilt one.
+ROCKSDB := $(if $(OWN_ROCKSDB),{ grep -q /prebuilt- .cargo/built.toml || $(BUILD_ROCKSDB) >/dev/null; },true)
+# Release builds always link the one from source.
+RELEASE_ENV := $(if $(OWN_ROCKSDB),ROCKSDB_LIB_DIR=$$($(BUILD_ROCKSDB) --where))
+RELEASE_ROCKSDB := $(if $(OWN_ROCKSDB),$(BUILD_ROCKSDB) >/dev/null,true)
+
+# tests/get-go.sh puts Go here if the system's is missing or too old.
+export PATH := $(TOOLS)/go/bin:$(PATH)
 
 # The members of `make cluster`, modelled on etcd's Procfile.
 CLUSTER := m1=http://127.0.0.1:2380,m2=http://127.0.0.1:22380,m3=http://127.0.0.1:32380
@@ -29,7 +39,7 @@ comma := ,
 split = $(subst $(comma), ,$(1))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup prepare optimised build quick run cluster compose deb deb-test systemd-test test test-long rust-tests rust-tests-long
+.PHONY: help setup prepare optimised run-build build quick run cluster compose deb deb-test systemd-test test test-fast test-long rust-tests rust-tests-long
 .PHONY: release release-test arm64-test reproducible-test
 .PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap
 
@@ -38,7 +48,13 @@ help:
 	@printf '\nSUITE: %s\n       %s\n' '$(PAGE_SUITES)' '$(SMALL_SUITES)'
 	@echo 'STEPS: see CONTRIBUTING.md'
 
-setup: prepare ## install build dependencies and build RocksDB
+setup: prepare ## install the dependencies of builds and tests, including RocksDB
+	@missing=(); \
+	command -v jq >/dev/null || missing+=(jq); \
+	command -v protoc >/dev/null || missing+=(protobuf-compiler); \
+	[ -e "$$(dirname "$$(command -v protoc || echo /usr/bin/protoc)")/../include/google/protobuf/descriptor.proto" ] \
+	  || [ -n "$$PROTOC_INCLUDE" ] || missing+=(libprotobuf-dev); \
+	tests/install-packages.sh "$${missing[@]}"
 	@$(ROCKSDB)
 
 prepare:
@@ -46,9 +62,6 @@ prepare:
 	command -v c++ >/dev/null || missing+=(g++); \
 	command -v git >/dev/null || missing+=(git); \
 	command -v curl >/dev/null || missing+=(curl); \
-	command -v protoc >/dev/null || missing+=(protobuf-compiler); \
-	[ -e "$$(dirname "$$(command -v protoc || echo /usr/bin/protoc)")/../include/google/protobuf/descriptor.proto" ] \
-	  || [ -n "$$PROTOC_INCLUDE" ] || missing+=(libprotobuf-dev); \
 	clang='libclang*([-.0-9]).so*'; shopt -s extglob; \
 	compgen -G "/usr/lib/llvm*/lib/$$clang" >/dev/null || compgen -G "/usr/lib*/$$clang" >/dev/null \
 	  || compgen -G "/usr/lib/*/$$clang" >/dev/null \
@@ -60,13 +73,19 @@ prepare:
 	@$(if $(OWN_ROCKSDB),deploy/rocksdb/use.sh '$(CACHE)/rocksdb' '$(CARGO_TARGET_DIR)')
 	@tests/share-build.sh '$(CARGO_TARGET_DIR)'
 
-# Builds the libraries with the given flags in parallel with RocksDB, since they mostly use one core.
-with-rocksdb = $(ROCKSDB) & rocksdb=$$!; cargo build $(1) -p orrery-server -p orrery-tools; built=$$?; wait $$rocksdb && exit $$built
-
-# Does not strip the binary, so that a second `make run` starts immediately.
+# Builds the libraries in parallel with RocksDB, since they mostly use one core. Does not strip the binary.
 optimised: prepare
-	@$(call with-rocksdb,--release)
-	cargo build --release --bin orrery
+	@$(RELEASE_ROCKSDB) & $(RELEASE_ENV) cargo build --release -p orrery-cli -p orrery-tools; built=$$?; wait $$! && exit $$built
+	$(RELEASE_ENV) cargo build --release --bin orrery
+
+# Shares the dependencies of the development build. The binary goes elsewhere, since tests may be running theirs.
+run-build: prepare
+	@$(ROCKSDB)
+	@GOFLAGS="$$GOFLAGS -p=1" nice -n 19 tests/get-etcdctl.sh $(dir $(RUN_BIN)) & \
+	CARGO_BUILD_BUILD_DIR='$(CARGO_TARGET_DIR)' cargo build --features shared-dependencies --bin orrery \
+	  --target-dir '$(CARGO_TARGET_DIR)/run' --config deploy/build/run.toml; built=$$?; wait; exit $$built
+	@install -CD $(CARGO_TARGET_DIR)/run/debug/orrery $(RUN_BIN)
+	@ln -sf orrery $(dir $(RUN_BIN))etcdutl
 
 build: optimised ## build the release binary
 	@deploy/separate-symbols.sh $(ORRERY)
@@ -86,25 +105,27 @@ code-layout: optimised
 	list=$$(deploy/layout/record.py $(ORRERY) $(PEERS)/etcdctl) && echo "$$list" >deploy/layout/functions.txt
 
 quick: prepare ## build a development binary: rebuilds in seconds, runs several times slower
-	@$(call with-rocksdb)
-	cargo build --bin orrery
+	@$(ROCKSDB)
+	cargo build --features shared-dependencies --bin orrery
 	@install -D $(CARGO_TARGET_DIR)/debug/orrery $(QUICK_BIN)
 
-run: optimised ## start one member on 127.0.0.1:2379, with data in default.orrery/
-	@etcdctl=$$(tests/find-etcdctl.sh); echo; echo 'Try, in another terminal:'; \
-	echo "  $$etcdctl put greeting hello"; \
-	echo "  $$etcdctl get greeting"; echo
-	@exec $(ORRERY)
+run: run-build ## start one member on 127.0.0.1:2379, with data in default.orrery/
+	@echo; echo 'Try, in another terminal:'; \
+	echo '  export PATH="$(CACHE)/run:$$PATH"'; \
+	echo "  etcdctl put greeting hello"; \
+	echo "  etcdctl get greeting"; echo
+	@exec $(RUN_BIN)
 
-cluster: optimised ## start three members on loopback; Ctrl-C stops them
-	@etcdctl=$$(tests/find-etcdctl.sh); echo; echo 'Clients at $(ENDPOINTS). Try, in another terminal:'; \
-	echo "  $$etcdctl --endpoints=$(ENDPOINTS) put greeting hello"; \
-	echo "  $$etcdctl --endpoints=$(ENDPOINTS) endpoint status -w table"; echo
+cluster: run-build ## start three members on loopback; Ctrl-C stops them
+	@echo; echo 'Clients at $(ENDPOINTS). Try, in another terminal:'; \
+	echo '  export PATH="$(CACHE)/run:$$PATH"'; \
+	echo "  etcdctl --endpoints=$(ENDPOINTS) put greeting hello"; \
+	echo "  etcdctl --endpoints=$(ENDPOINTS) endpoint status -w table"; echo
 	@members=(); \
 	trap 'trap - INT TERM HUP EXIT; kill -TERM "$${members[@]}" 2>/dev/null; wait' INT TERM HUP EXIT; \
 	for number in 1 2 3; do \
 	  port=$$(( number == 1 ? 2379 : number * 10000 + 2379 )); \
-	  setsid $(ORRERY) --name "m$$number" --data-dir "m$$number.orrery" \
+	  setsid $(RUN_BIN) --name "m$$number" --data-dir "m$$number.orrery" \
 	    --listen-client-urls "http://127.0.0.1:$$port" \
 	    --advertise-client-urls "http://127.0.0.1:$$port" \
 	    --listen-peer-urls "http://127.0.0.1:$$(( port + 1 ))" \
@@ -117,8 +138,7 @@ cluster: optimised ## start three members on loopback; Ctrl-C stops them
 compose: ## start three members with mutual TLS in containers
 	docker compose -f deploy/compose.yml up --build
 
-deb: setup $(DEB) ## build the Debian package and its debug symbols in deploy/out/
-	cargo build --release --bin orrery
+deb: optimised $(DEB) ## build the Debian package and its debug symbols in deploy/out/
 	deploy/release/share.sh $(ORRERY)
 	$(DEB) --no-build --dbgsym --output deploy/out/
 
@@ -151,11 +171,14 @@ systemd-test: deb
 test: setup ## run the lints and tests that every change must pass
 	@tests/everything.sh
 
+test-fast: setup $(NEXTEST) ## run the unit tests and source rules, which start no server
+	@tests/fast.sh
+
 test-long: ## run the long tests, which take hours (STEPS=a,b selects some)
 	@tests/long.sh $(call split,$(STEPS))
 
 rust-tests: setup $(NEXTEST) ## run the Rust tests (TESTS=... takes a nextest filter)
-	$(NEXTEST) nextest run --workspace $(if $(TESTS),-E '$(TESTS)')
+	$(NEXTEST) nextest run --workspace $(TARGETS) $(if $(TESTS),-E '$(TESTS)')
 
 # Rust tests marked `long`.
 rust-tests-long: setup $(NEXTEST)
@@ -164,11 +187,11 @@ rust-tests-long: setup $(NEXTEST)
 
 check: setup deny ## check formatting, lints, rustdoc, module layers, licences and advisories
 	cargo fmt --all --check
-	cargo fmt --manifest-path fuzz/Cargo.toml --check
+	tests/check-shared-dependencies.sh
 	tests/check-scripts.sh
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --document-private-items
-	cargo test --quiet --test tidy
+	cargo test --quiet --workspace --test tidy
 
 docs: setup ## regenerate the reference pages for flags, commands and metrics
 	ORRERY_UPDATE_DOCS=1 cargo test --workspace --test processes reference::
@@ -183,10 +206,10 @@ deny: setup $(DENY)
 INSTALL := env -u CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=0 cargo install --debug --quiet --locked --root $(TOOLS)
 
 $(DENY):
-	$(INSTALL) cargo-deny@0.20.2
+	deploy/build/prebuilt.sh $(@D) $(@F) || $(INSTALL) cargo-deny@0.20.2
 
 $(NEXTEST):
-	$(INSTALL) --no-default-features --features default-no-update cargo-nextest@0.9.152
+	deploy/build/prebuilt.sh $(@D) $(@F) || $(INSTALL) --no-default-features --features default-no-update cargo-nextest@0.9.152
 
 $(DEB):
 	$(INSTALL) cargo-deb@3.8.0
@@ -197,8 +220,8 @@ fuzz: setup
 
 # Optimization for runs long enough to justify minutes of compilation. It also covers generic code, such as
 # tokio's, which is compiled with the crate that instantiates it. Functions are inlined only within a codegen unit.
-OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,\
-  $(foreach setting,opt-level=2 codegen-units=1 incremental=false,--config profile.dev.package.$(crate).$(setting)))
+OPTIMISED := $(foreach crate,orrery $(addprefix orrery-,base raft-log storage store state-machine watch-hub raft node member api),\
+  $(foreach setting,opt-level=2 codegen-units=1 incremental=false debug=false,--config profile.dev.package.$(crate).$(setting)))
 
 # Deterministic simulation of three members with faults, from many seeds (SEEDS=2000) or one (SEED=7).
 # WITNESS=1 makes one member a witness; with JOIN=1, one loses its disk and rejoins; with GRAY=1, one is degraded

@@ -68,7 +68,8 @@ bench-rolling-restart: setup
 
 # Microbenchmarks of apply, range reads and log appends.
 bench-micro: setup
-	cargo bench --bench apply --bench range --bench log_append
+	@$(RELEASE_ROCKSDB)
+	$(RELEASE_ENV) cargo bench --bench apply --bench range --bench log_append
 
 # Regenerates the performance page from stored results. The binary paths are required but unused.
 performance-tables: setup

@@ -23,7 +23,7 @@ crate=$(sources librocksdb-sys)
 
 # As the crate's own build script has them, with the features that Cargo.toml chooses.
 flags=(-std=c++20 -O2 -g0 -fPIC -ffunction-sections -fdata-sections -w -include cstdint
-    -DNDEBUG -DLZ4=1 -DZSTD=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION
+    -DNDEBUG -DLZ4=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION
     -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
     -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT)
 # `CXXFLAGS` counts here as it does in a build by cargo.
@@ -42,7 +42,7 @@ mkdir -p "$1"
 work=$(mktemp -d "$1/building-XXXXXX")
 trap 'rm -rf "$work"' EXIT
 headers=(-I"$crate/rocksdb/include" -I"$crate/rocksdb" -I"$crate"
-    -I"$(sources lz4-sys)/liblz4/lib" -I"$(sources zstd-sys)/zstd/lib")
+    -I"$(sources lz4-sys)/liblz4/lib")
 
 # Each unit reads the headers anew, for ten seconds; with many cores more of them are done sooner all the same.
 bytes_max=$(($(nproc) > 4 ? 300000 : 600000))

@@ -28,7 +28,7 @@ mod sync;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -145,7 +145,12 @@ impl MigrationSender {
 
 /// Runs the migration tasks while this member is the leader, and handles queued requests. An admin
 /// request runs to completion even if its caller disconnects.
-pub async fn run(deps: MigrationDeps, MigrationReceiver(mut rx): MigrationReceiver) {
+pub fn run(deps: MigrationDeps, requests: MigrationReceiver) -> BoxFuture<'static, ()> {
+    // Boxed, because a future is otherwise compiled in each crate that polls it.
+    Box::pin(supervise(deps, requests))
+}
+
+async fn supervise(deps: MigrationDeps, MigrationReceiver(mut rx): MigrationReceiver) {
     let supervisor = MigrationSupervisor::new(deps);
     let serve = async {
         let mut handlers = FuturesUnordered::new();

@@ -8,6 +8,7 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
+use futures::future::BoxFuture;
 use tokio_util::task::TaskTracker;
 
 use super::{
@@ -91,7 +92,14 @@ impl Raft {
     ///
     /// # Errors
     /// Fails if the settings are inconsistent, or the log or state cannot be read.
-    pub async fn start(deps: RaftDeps) -> Result<(Raft, RaftService, FirstElection), StartError> {
+    pub fn start(
+        deps: RaftDeps,
+    ) -> BoxFuture<'static, Result<(Raft, RaftService, FirstElection), StartError>> {
+        // Boxed, because a future is otherwise compiled in each crate that polls it.
+        Box::pin(Self::start_tasks(deps))
+    }
+
+    async fn start_tasks(deps: RaftDeps) -> Result<(Raft, RaftService, FirstElection), StartError> {
         let applied = ApplyProgress::default();
         let tracer = EntryTraces::default();
         let contact = LeaderContact::default();

@@ -179,7 +179,18 @@ impl From<Router> for ServiceSet {
 
 /// Serves connections within `limiter`'s limit until `shutdown`. Returns once all have finished or
 /// been closed.
-pub async fn serve(
+pub fn serve(
+    listener: Listener,
+    services: ServiceSet,
+    config: HttpConfig,
+    limiter: ConnectionLimiter,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    // Boxed, because a future is otherwise compiled in each crate that polls it.
+    Box::pin(accept_loop(listener, services, config, limiter, shutdown))
+}
+
+async fn accept_loop(
     listener: Listener,
     services: ServiceSet,
     config: HttpConfig,

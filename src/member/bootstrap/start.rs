@@ -68,7 +68,12 @@ impl RunningNode {
     ///
     /// # Errors
     /// Fails if the log or the store cannot be opened, or the settings conflict.
-    pub async fn start(options: Options) -> Result<RunningNode, StartError> {
+    pub fn start(options: Options) -> BoxFuture<'static, Result<RunningNode, StartError>> {
+        // Boxed, because a future is otherwise compiled in each crate that polls it.
+        Box::pin(Self::start_subsystems(options))
+    }
+
+    async fn start_subsystems(options: Options) -> Result<RunningNode, StartError> {
         let options = roles::adjust_options(options);
         let OpenedStorage { storage, log, writer, reader, hub, memory, initial_members } =
             OpenedStorage::open(&options)?;

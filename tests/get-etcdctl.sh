@@ -1,0 +1,12 @@
+#!/bin/bash
+# Links the etcdctl with which the manual is tested into a directory, and builds it if needed: `get-etcdctl.sh DIR`.
+set -euo pipefail
+here=$(dirname "$0")
+
+if go_dir=$("$here/get-go.sh") && peers=$(PATH=$go_dir:$PATH "$here/interop/build-peers.sh" etcdctl); then
+    mkdir -p "$1"
+    ln -sf "$peers/etcdctl" "$1"
+else
+    echo 'Cannot build etcdctl. Install version 3.6 or later to follow the manual.' >&2
+    exit 1
+fi
