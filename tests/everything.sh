@@ -24,7 +24,7 @@ lints() {
 
 # These do not run cargo, so they need not wait for the lints' lock on the build directory.
 client_tests() {
-    step go-helpers "${make[@]}" go-helpers
+    step go-helpers "${make[@]}" ORRERY_BIN="$server" go-helpers
     step interop "${make[@]}" ORRERY_BIN="$server" interop
     step manual "${make[@]}" ORRERY_BIN="$server" manual-test
     step formats "${make[@]}" ORRERY_BIN="$server" formats-test

@@ -37,7 +37,8 @@ go-check:
 
 # Unit tests of the Go load generators and mocks.
 go-helpers:
-	cd tests && $(GO_TEST) -count=1 ./gray ./members ./objects ./kubernetes/load ./kubernetes/plane
+	peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cd tests && ETCD=$$peers/etcd ORRERY_BIN=$$server \
+		$(GO_TEST) -count=1 ./gray ./members ./objects ./kubernetes/load ./kubernetes/plane
 
 # Go clientv3, etcdctl, and migration from and to etcd.
 interop:

@@ -34,10 +34,23 @@ type caller struct {
 	close    func() error
 }
 
+// repeatRedirected sends a call again that a degraded member has turned away, as clientv3 does.
+func repeatRedirected(ctx context.Context, method string, request, reply any, c *grpc.ClientConn,
+	invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+) error {
+	for {
+		err := invoke(ctx, method, request, reply, c, options...)
+		if status.Convert(err).Message() != "there is no connection available" {
+			return err
+		}
+	}
+}
+
 func callMember(t *testing.T, m *members.Member) caller {
 	t.Helper()
 	target := m.Client.Address()
-	c, err := grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	c, err := grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithUnaryInterceptor(repeatRedirected))
 	check(t, err)
 	t.Cleanup(func() { c.Close() })
 	return caller{

@@ -110,7 +110,7 @@ async fn random_programs_match_etcd() {
     };
     let time = Duration::from_secs(number("ORRERY_FUZZ_SECONDS", 20));
     let first_seed = number("ORRERY_FUZZ_SEED", 1);
-    differential::Fuzzer { etcd, first_seed, time }.run().await;
+    Box::pin(differential::Fuzzer { etcd, first_seed, time }.run()).await;
 }
 
 /// A cluster and a connection to the member under test, which is a follower if there is one.

@@ -53,7 +53,7 @@ impl Fuzzer {
         let progress = Progress { next_seed: Cell::new(self.first_seed), requests: Cell::new(0) };
         let workers = (0..WORKERS).map(|_| self.worker(start, &progress));
         if let Err(failure) = futures::future::try_join_all(workers).await {
-            self.report(*failure).await;
+            Box::pin(self.report(*failure)).await;
         }
         let (end, requests) = (progress.next_seed.get(), progress.requests.get());
         let rate = requests as f64 / start.elapsed().as_secs_f64();
