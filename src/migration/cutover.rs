@@ -135,7 +135,7 @@ impl Cutover<'_> {
         Ok(last)
     }
 
-    /// Performs the cutover. `checked` is the result of [`SyncTask::check_cutover`].
+    /// Performs the cutover. `checked` is the result of [`Cutover::check_cutover`].
     pub(super) async fn cut_over(
         &self,
         link: &Link,
