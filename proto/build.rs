@@ -1,7 +1,12 @@
 //! Generates code from `proto/` without protoc: message and service types, the command list, the
 //! newest format number, and the client API descriptors used by the JSON gateway.
 
-use std::{env, fs, path::PathBuf};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
+
+use syn::{parse_quote, visit_mut::VisitMut};
 
 /// Relative to `src/base`, the crate that uses this build script.
 const PROTO: &str = "../../proto";
@@ -88,12 +93,40 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // `Source` contains credentials.
         .skip_debug([".orrery.Source"])
         .compile_fds(services)?;
+    use_native_async(&out_dir)?;
 
     let mut compiler = protox::Compiler::new([PROTO])?;
     compiler.include_imports(true);
     compiler.open_files(["etcd/rpc.proto", "etcd/lock.proto", "etcd/election.proto"])?;
     fs::write(out_dir.join("client_api.bin"), compiler.encode_file_descriptor_set())?;
     Ok(())
+}
+
+/// Rewrites the generated service traits in `dir`, so that they are implemented without
+/// `async_trait`. Its lifetime bounds disable rustc's cache of `Send` proofs (rust-lang/rust#87012),
+/// which costs minutes in each build of the API crate.
+fn use_native_async(dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    for package in ["etcdserverpb", "v3lockpb", "v3electionpb", "orrery"] {
+        let path = dir.join(format!("{package}.rs"));
+        let mut file = syn::parse_file(&fs::read_to_string(&path)?)?;
+        NativeAsync.visit_file_mut(&mut file);
+        fs::write(path, prettyplease::unparse(&file))?;
+    }
+    Ok(())
+}
+
+/// Turns each `async fn` of a trait into a method that returns a `Send` future.
+struct NativeAsync;
+
+impl VisitMut for NativeAsync {
+    fn visit_trait_item_fn_mut(&mut self, method: &mut syn::TraitItemFn) {
+        if let (Some(_), syn::ReturnType::Type(_, output)) =
+            (method.sig.asyncness, &method.sig.output)
+        {
+            method.sig.output = parse_quote!(-> impl Future<Output = #output> + std::marker::Send);
+            method.sig.asyncness = None;
+        }
+    }
 }
 
 /// Returns prost's variant name for a field: `DeleteRange` for `delete_range`.

@@ -1,7 +1,7 @@
 //! The `orrery.Care` admin service: member and backup status, point-in-time lookup, key history,
 //! the wanted members, capacity, auditing and key rotation.
 
-use tonic::{Request, Response, async_trait};
+use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials, header::Header};
 use base::{
@@ -32,7 +32,6 @@ pub(crate) fn service(node: &Node, header: &Header) -> CareServer<AdminService> 
     CareServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
-#[async_trait]
 impl care_server::Care for AdminService {
     async fn status(&self, req: Request<CareStatusRequest>) -> RpcResult<CareStatusResponse> {
         let (members, unresponsive) = self.admin.full_status(req.get_ref().check_backup).await?;

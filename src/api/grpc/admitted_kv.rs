@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt, stream};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Request, Response, Status, async_trait, metadata::MetadataMap};
+use tonic::{Request, Response, Status, metadata::MetadataMap};
 
 use crate::grpc::{
     RpcResult,
@@ -32,7 +32,6 @@ pub(crate) struct AdmittedKv {
     pub(crate) calls: CallAdmission,
 }
 
-#[async_trait]
 impl Kv for AdmittedKv {
     type RangeStreamStream = RangeStream;
 

@@ -4,7 +4,7 @@
 //! Reads are linearizable, as in etcd, and checked in the same view.
 
 use bytes::Bytes;
-use tonic::{Request, Response, async_trait};
+use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials, header::Header, metrics::Proposals};
 use base::{
@@ -42,7 +42,6 @@ pub(crate) struct Auth {
     pub(crate) header: Header,
 }
 
-#[async_trait]
 impl auth_server::Auth for Auth {
     async fn auth_enable(&self, req: Request<AuthEnableRequest>) -> RpcResult<AuthEnableResponse> {
         let header = self.change(req).await?;

@@ -1,6 +1,6 @@
 //! The `orrery.Diagnosis` service, which `orrery status` calls.
 
-use tonic::{Request, Response, async_trait};
+use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials};
 use base::proto::diagnosis::{
@@ -16,7 +16,6 @@ pub(crate) fn service(node: &Node) -> DiagnosisServer<DiagnosisService> {
     service.max_decoding_message_size(node.settings.message_bytes_max())
 }
 
-#[async_trait]
 impl diagnosis_server::Diagnosis for DiagnosisService {
     async fn diagnose(&self, req: Request<DiagnoseRequest>) -> RpcResult<DiagnoseResponse> {
         let (creds, req) = (credentials::extract(&req), req.into_inner());

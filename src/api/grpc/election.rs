@@ -4,7 +4,7 @@ mod observe;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, Status};
 
 use crate::grpc::{
     RpcResult,
@@ -25,7 +25,6 @@ pub(crate) struct Election {
     pub(crate) services: Services,
 }
 
-#[async_trait]
 impl election_server::Election for Election {
     async fn campaign(&self, req: Request<CampaignRequest>) -> RpcResult<CampaignResponse> {
         let client = self.services.client(&req);

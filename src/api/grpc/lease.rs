@@ -5,7 +5,7 @@ mod keep_alive;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use prost::Message;
-use tonic::{Request, Response, Status, Streaming, async_trait};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::grpc::{
     RpcResult,
@@ -40,7 +40,6 @@ pub(crate) struct Lease {
     header: Header,
 }
 
-#[async_trait]
 impl lease_server::Lease for Lease {
     async fn lease_grant(&self, req: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
         let permit = self.calls.admit(&req, Ok(())).await?;

@@ -1,7 +1,7 @@
 //! The Lock service (`v3lockpb`): a mutex that is held until it is unlocked or its lease expires.
 
 use bytes::Bytes;
-use tonic::{Request, Status, async_trait};
+use tonic::{Request, Status};
 
 use crate::grpc::{
     RpcResult,
@@ -19,7 +19,6 @@ pub(crate) struct Lock {
     pub(crate) services: Services,
 }
 
-#[async_trait]
 impl lock_server::Lock for Lock {
     async fn lock(&self, req: Request<LockRequest>) -> RpcResult<LockResponse> {
         let client = self.services.client(&req);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use crate::grpc::{
@@ -58,7 +58,6 @@ impl Maintenance {
     }
 }
 
-#[async_trait]
 impl maintenance_server::Maintenance for Maintenance {
     async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
         let header = self.header.latest().await?;

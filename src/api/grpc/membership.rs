@@ -1,6 +1,6 @@
 //! The Cluster service. Its response headers carry no revision, as it does not touch the key space.
 
-use tonic::{Request, Response, async_trait};
+use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials, header::Header, validate};
 use base::{
@@ -20,7 +20,6 @@ pub(crate) struct Cluster {
     pub(crate) header: Header,
 }
 
-#[async_trait]
 impl cluster_server::Cluster for Cluster {
     async fn member_add(&self, req: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
         let MemberAddRequest { peer_ur_ls, is_learner } = req.into_inner();

@@ -1,6 +1,6 @@
 //! The `orrery.Clusters` migration service. Its response headers carry no revision.
 
-use tonic::{Request, Response, async_trait};
+use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, header::Header};
 use base::proto::connect::{
@@ -21,7 +21,6 @@ pub(crate) fn service(node: &Node, header: &Header) -> ClustersServer<MigrationS
     ClustersServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
-#[async_trait]
 impl clusters_server::Clusters for MigrationService {
     async fn add(&self, req: Request<ClustersConnectRequest>) -> RpcResult<ClustersResponse> {
         self.request(Action::Connect(req.into_inner())).await

@@ -1,6 +1,6 @@
 //! The `orrery.Throughput` rate limit service. Its response headers carry no revision.
 
-use tonic::{Request, Response, async_trait};
+use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, header::Header};
 use base::proto::throughput::{
@@ -19,7 +19,6 @@ pub(crate) fn service(node: &Node, header: &Header) -> ThroughputServer<RateLimi
     ThroughputServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
-#[async_trait]
 impl throughput_server::Throughput for RateLimitService {
     async fn show(&self, _: Request<ThroughputShowRequest>) -> RpcResult<ThroughputResponse> {
         let resp = self.limiter.show(node::Freshness::Linearizable).await?;

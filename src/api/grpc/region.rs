@@ -1,6 +1,6 @@
 //! The Regions service. Its response headers carry no revision, as it does not touch the key space.
 
-use tonic::{Request, Response, async_trait};
+use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials, header::Header};
 use base::proto::region::{
@@ -31,7 +31,6 @@ pub(crate) fn service(node: &Node, header: &Header, max_len: usize) -> RegionsSe
 
 type ChangeResult = RpcResult<RegionsChangeResponse>;
 
-#[async_trait]
 impl regions_server::Regions for Regions {
     async fn show(&self, _: Request<RegionsShowRequest>) -> RpcResult<RegionsShowResponse> {
         let resp = self.regions.show().await?;

@@ -24,7 +24,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
-use tonic::{Request, Response, Status, Streaming, async_trait};
+use tonic::{Request, Response, Status, Streaming};
 
 use self::{audited::AuditedWatchers, body::EncodedResponses, split_stream::SplitStream};
 use crate::grpc::{
@@ -85,7 +85,6 @@ pub(crate) fn service(node: &Node, (header, policy): (&Header, &ReadPolicy)) -> 
     WatchServer::new(watch).max_decoding_message_size(max_len)
 }
 
-#[async_trait]
 impl watch_server::Watch for Watch {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 

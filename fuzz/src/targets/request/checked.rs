@@ -1,6 +1,6 @@
 //! KV service behind the fast path: validates requests and returns empty responses.
 
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, Status};
 
 use super::{TXN_OPS_FACTOR, assert_round_trip, count_ops};
 use api::grpc::{kv::RangeStream, validate};
@@ -25,7 +25,6 @@ where
     check(request.get_ref()).map(|()| Response::new(A::default())).map_err(Into::into)
 }
 
-#[async_trait]
 impl Kv for ValidatingKv {
     type RangeStreamStream = RangeStream;
 

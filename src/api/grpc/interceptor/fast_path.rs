@@ -22,19 +22,54 @@ use tonic::{Status, metadata::MetadataMap};
 use super::{
     Interceptor, compression::Encoding, frames::PREFIX, operations, or_abort, response::Call,
 };
-use crate::grpc::{ListenerDefault, kv::RangeStream, method, redirect::RedirectScope, status};
-use base::proto::etcdserverpb::kv_server::Kv;
+use crate::grpc::{ListenerDefault, method, redirect::RedirectScope, status};
+use base::proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    TxnRequest, TxnResponse, kv_server::Kv,
+};
 
 /// Maximum request size. Above it, the router's overhead is small compared to copying.
 const BYTES_MAX: usize = 64 << 10;
 
-type Service = Arc<dyn Kv<RangeStreamStream = RangeStream>>;
+type Reply<'a, A> = BoxFuture<'a, Result<tonic::Response<A>, Status>>;
+
+/// The methods of [`Kv`] that have a fast path, in a form that allows a trait object.
+trait Service: Send + Sync {
+    fn range(&self, req: tonic::Request<RangeRequest>) -> Reply<'_, RangeResponse>;
+    fn put(&self, req: tonic::Request<PutRequest>) -> Reply<'_, PutResponse>;
+    fn delete_range(
+        &self,
+        req: tonic::Request<DeleteRangeRequest>,
+    ) -> Reply<'_, DeleteRangeResponse>;
+    fn txn(&self, req: tonic::Request<TxnRequest>) -> Reply<'_, TxnResponse>;
+}
+
+impl<T: Kv> Service for T {
+    fn range(&self, req: tonic::Request<RangeRequest>) -> Reply<'_, RangeResponse> {
+        Box::pin(Kv::range(self, req))
+    }
+
+    fn put(&self, req: tonic::Request<PutRequest>) -> Reply<'_, PutResponse> {
+        Box::pin(Kv::put(self, req))
+    }
+
+    fn delete_range(
+        &self,
+        req: tonic::Request<DeleteRangeRequest>,
+    ) -> Reply<'_, DeleteRangeResponse> {
+        Box::pin(Kv::delete_range(self, req))
+    }
+
+    fn txn(&self, req: tonic::Request<TxnRequest>) -> Reply<'_, TxnResponse> {
+        Box::pin(Kv::txn(self, req))
+    }
+}
 
 /// Dispatches Range, Put, DeleteRange and Txn directly to the KV service.
 #[derive(Clone)]
 pub struct FastPath {
     interceptor: Arc<Interceptor>,
-    kv: Service,
+    kv: Arc<dyn Service>,
     default: Option<ListenerDefault>,
 }
 
@@ -42,7 +77,7 @@ pub struct FastPath {
 type Attempt<Fallback> = Result<BoxFuture<'static, Response>, Fallback>;
 
 impl FastPath {
-    pub fn new(interceptor: Arc<Interceptor>, kv: Service) -> FastPath {
+    pub fn new(interceptor: Arc<Interceptor>, kv: Arc<impl Kv>) -> FastPath {
         FastPath { interceptor, kv, default: None }
     }
 

@@ -67,7 +67,6 @@ fn server_with(leader: Option<u64>, mode: ServingMode) -> Server {
 /// A lock service whose locks are never free.
 struct BusyLock;
 
-#[tonic::async_trait]
 impl lock_server::Lock for BusyLock {
     async fn lock(&self, _: tonic::Request<LockRequest>) -> RpcResult<LockResponse> {
         std::future::pending().await

@@ -4,10 +4,11 @@ use std::{convert::Infallible, future::poll_fn, time::Duration};
 
 use futures::{StreamExt, stream};
 use prometheus_client::{encoding::text, registry::Registry};
-use tonic::{async_trait, service::Routes};
+use tonic::service::Routes;
 use tower::ServiceExt;
 
 use super::*;
+use crate::grpc::kv::RangeStream;
 use crate::grpc::{
     Metrics, MetricsLevel, RpcResult, intercepted, readiness::Readiness,
     require_leader::LeaderMonitor,
@@ -27,7 +28,6 @@ use settings::Settings;
 /// A KV service whose methods variously return metadata, fail, hang, or return an empty response.
 struct MockKv;
 
-#[async_trait]
 impl Kv for MockKv {
     type RangeStreamStream = RangeStream;
 
