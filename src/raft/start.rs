@@ -79,6 +79,13 @@ pub enum StartError {
          remove it and add it again, with a new --data-dir, using `etcdctl member add --learner`"
     )]
     AlreadyVoter,
+    #[error(
+        "the Raft log in {} is missing, and with it the latest writes and this member's vote; put \
+         its files back or replace the member. If this is the only copy of the data, \
+         --force-new-cluster continues without those writes",
+        .0.display()
+    )]
+    LogMissing(std::path::PathBuf),
     /// The local data differs from that of other members.
     #[error("{0}")]
     Inconsistent(String),

@@ -218,6 +218,15 @@ pub struct Log {
 }
 
 impl Log {
+    /// Returns whether `options.dir` is known to hold no segment. [`Log::open`] reports a directory
+    /// that cannot be read.
+    pub fn is_absent(fs: &dyn FileSystem, options: &Options) -> bool {
+        match fs.list(&options.dir) {
+            Ok(names) => names.iter().all(|name| segment::parse_sequence(name).is_none()),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
+    }
+
     /// Opens the log in `options.dir`, creating it if needed.
     ///
     /// The caller must ensure exclusive access and run the returned [`Writer`].

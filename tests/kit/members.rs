@@ -147,6 +147,11 @@ pub fn server_under_test() -> PathBuf {
     path.map_or_else(crate::orrery, PathBuf::from)
 }
 
+/// Returns whether the server under test is a real etcd.
+pub fn tests_etcd() -> bool {
+    server_under_test().ends_with("etcd")
+}
+
 /// A cluster on loopback. Dropping it kills all members.
 pub struct Cluster {
     members: Vec<Member>,

@@ -172,7 +172,7 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
     if let Some(reason) = data_dir.divergence() {
         return Some(reason);
     }
-    let has_log = data_dir.log().symlink_metadata().is_ok();
+    let has_log = !Log::is_absent(&raft_log::OsFs, &log_options(&data_dir));
     let has_state = data_dir.state().exists();
     if data_dir.identity().is_none() {
         let log_files = adopt::wal_dir(config).and_then(|dir| fs::read_dir(dir).ok());
@@ -185,6 +185,10 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
     }
     if !has_state {
         return Some("state directory is missing".to_owned());
+    }
+    // An empty `--wal-dir` may be a volume that is not mounted yet.
+    if !has_log && data_dir.log().is_symlink() {
+        return None;
     }
     if has_log && depth == CheckDepth::Quick {
         return None;

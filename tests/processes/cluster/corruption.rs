@@ -9,7 +9,7 @@ use etcd_client::{AlarmAction, AlarmType, Client};
 use storage::{Location, Rows, Storage, tables::Table};
 use tokio::time::sleep;
 
-use super::members::{Cluster, Setup};
+use super::members::{Cluster, Setup, tests_etcd};
 
 /// Timeout for the alarm. The checks run every second.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -17,10 +17,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Covers a few flush check intervals.
 const FLUSH_WAIT: Duration = Duration::from_secs(2);
 
-/// Starts 3 members with 10 keys. Returns `None` if the server under test may use another storage
-/// engine.
+/// Starts 3 members with 10 keys. Returns `None` if the server under test is etcd.
 async fn cluster(flags: &[&str]) -> Option<Cluster> {
-    if std::env::var_os("ORRERY_BIN").is_some() {
+    if tests_etcd() {
+        testkit::machine::skip("etcd has another storage engine");
         return None;
     }
     let mut setup = Setup::new(3);
@@ -135,4 +135,22 @@ async fn initial_check_passes_on_healthy_members() {
     for log in [0, 1, 2].map(|i| cluster.log(i)) {
         assert!(!log.lines().any(timed_out), "{log}");
     }
+}
+
+#[tokio::test]
+async fn member_without_log_files_starts_only_by_force() {
+    let Some(mut cluster) = cluster(&[]).await else { return };
+    cluster.stop(0).await;
+    cluster.kill(&[1, 2]);
+    let log_dir = cluster.data_dir(0).join("log");
+    std::fs::remove_dir_all(&log_dir).unwrap();
+    std::fs::create_dir(&log_dir).unwrap();
+
+    cluster.restart(&[0]).await.unwrap_err();
+    assert!(cluster.log(0).contains("is missing, and with it"), "{}", cluster.log(0));
+    assert_eq!(std::fs::read_dir(&log_dir).unwrap().count(), 0);
+
+    cluster.set_member_flags(0, &["--force-new-cluster"]);
+    cluster.restart(&[0]).await.unwrap();
+    assert_eq!(cluster.client(0).await.get("key9", None).await.unwrap().count(), 1);
 }

@@ -81,7 +81,7 @@ async fn quota_blocks_writes_until_freed_and_disarmed() {
     assert_no_space(client.lease_grant(60, None).await);
     client.delete("first", None).await.unwrap();
     // The server under test may be etcd, which rejects this.
-    if std::env::var_os("ORRERY_BIN").is_none() {
+    if !super::members::tests_etcd() {
         assert!(client.txn(kubernetes_compaction()).await.unwrap().succeeded());
     }
 

@@ -44,6 +44,11 @@ impl OpenedStorage {
         if let Some(request) = &options.force_new_cluster {
             recovery::force_new_cluster(options, &storage, request)?;
         }
+        // A freshly restored state has term 0 and no log yet.
+        let needs_log = storage.durable().is_some_and(|id| id.term > 0);
+        if needs_log && Log::is_absent(&*options.files, &options.log) {
+            return Err(StartError::LogMissing(options.log.dir.clone()));
+        }
         let files = Arc::new(MeteredFileSystem(options.files.clone()));
         let (log, writer) = Log::open(files, options.log.clone())?;
         let is_new = log.state().last.is_none() && storage.durable().is_none();
