@@ -217,7 +217,7 @@ impl Applier {
         let outcomes = kinds.into_iter().zip(applied).map(outcome).collect();
         (self.listener)(ApplyEvent::Applied(outcomes));
         debug_assert!(
-            self.gaps != GapPolicy::Reject || self.applied.index() <= last.index,
+            self.gaps != GapPolicy::Reject || self.applied.index() < last.index.max(1),
             "invariant 5: the applied index advances last"
         );
         self.applied.advance(last.index);

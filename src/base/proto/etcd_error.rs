@@ -26,17 +26,20 @@ pub enum EtcdError {
     TooLarge,
 }
 
-/// The part of each message that all versions have in common. The first match counts.
+/// The Go packages with whose names a message may start. They differ between versions.
+const PACKAGES: [&str; 4] = ["etcdserver: ", "auth: ", "mvcc: ", "grpc: "];
+
+/// How each message starts after its packages. The rest may quote a key or a name.
 const MESSAGES: &[(&str, EtcdError)] = &[
-    // First, because it quotes a prefix, which may contain any of the others.
-    ("exceed their limit", EtcdError::QuotaExceeded),
+    ("the keys under ", EtcdError::QuotaExceeded),
     ("authentication failed", EtcdError::AuthFailed),
     ("authentication is not enabled", EtcdError::AuthNotEnabled),
     ("revision of auth store is old", EtcdError::AuthOldRevision),
-    ("has been compacted", EtcdError::Compacted),
-    ("future revision", EtcdError::FutureRevision),
+    ("required revision has been compacted", EtcdError::Compacted),
+    ("required revision is a future revision", EtcdError::FutureRevision),
     ("invalid auth token", EtcdError::InvalidAuthToken),
     ("lease already exists", EtcdError::LeaseExists),
+    ("requested lease not found", EtcdError::LeaseNotFound),
     ("lease not found", EtcdError::LeaseNotFound),
     ("permission denied", EtcdError::PermissionDenied),
     ("too many operations", EtcdError::TooManyOperations),
@@ -44,14 +47,26 @@ const MESSAGES: &[(&str, EtcdError)] = &[
     ("user name is empty", EtcdError::UserEmpty),
     ("user name already exists", EtcdError::UserExists),
     ("user name not found", EtcdError::UserNotFound),
-    ("too large", EtcdError::TooLarge),
-    ("larger than max", EtcdError::TooLarge),
+    ("request is too large", EtcdError::TooLarge),
+    ("received message larger than max", EtcdError::TooLarge),
+    ("received message after decompression larger than max", EtcdError::TooLarge),
+    ("trying to send message larger than max", EtcdError::TooLarge),
+    // tonic's limits.
+    ("Error, decoded message length too large", EtcdError::TooLarge),
+    ("Error, encoded message length too large", EtcdError::TooLarge),
 ];
 
 impl EtcdError {
     /// Decodes a server's message, or returns `None` for another error.
     pub fn parse(message: &str) -> Option<EtcdError> {
-        MESSAGES.iter().find(|(text, _)| message.contains(text)).map(|(_, error)| *error)
+        // A watch's cancel reason, and an error that a proxy passes on, quote a whole status.
+        let quoted =
+            message.strip_prefix("rpc error: ").and_then(|rest| rest.split_once(" desc = "));
+        let mut message = quoted.map_or(message, |(_, description)| description);
+        for package in PACKAGES {
+            message = message.strip_prefix(package).unwrap_or(message);
+        }
+        MESSAGES.iter().find(|(text, _)| message.starts_with(text)).map(|(_, error)| *error)
     }
 
     /// Decodes the message of `status`.
@@ -85,7 +100,13 @@ mod tests {
             ("auth: permission denied", Some(EtcdError::PermissionDenied)),
             ("grpc: received message larger than max (9 vs. 8)", Some(EtcdError::TooLarge)),
             (quota, Some(EtcdError::QuotaExceeded)),
-            ("etcdserver: this cluster keeps the keys that begin with /large/", None),
+            ("etcdserver: mvcc: required revision has been compacted", Some(EtcdError::Compacted)),
+            (
+                "rpc error: code = Unknown desc = auth: invalid auth token",
+                Some(EtcdError::InvalidAuthToken),
+            ),
+            ("etcdserver: too large lease TTL", None),
+            ("etcdserver: this cluster keeps the keys that begin with permission denied", None),
         ] {
             assert_eq!(EtcdError::parse(message), expected, "{message}");
         }

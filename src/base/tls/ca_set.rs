@@ -13,7 +13,7 @@
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
-use rustls::pki_types::{CertificateDer, pem::PemObject};
+use rustls::pki_types::CertificateDer;
 
 use super::{CertificateAuthority, Error, generate::write, read};
 
@@ -109,7 +109,7 @@ fn peer_ca(dir: &Path, years: u32) -> Result<CertificateAuthority, Error> {
 fn without(bundle: &str, others: &str) -> String {
     let certificates = |text: &str| -> Vec<CertificateDer<'static>> {
         let text = text.trim_start_matches('\u{feff}');
-        CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect()
+        read::sections("", Path::new(""), text.as_bytes(), "certificate").unwrap_or_default()
     };
     let others = certificates(others);
     let blocks = bundle.split_inclusive("-----END CERTIFICATE-----");
@@ -134,5 +134,7 @@ mod tests {
         let [client, peer, next_peer] = ["AAAA", "BBBB", "CCCC"].map(pem);
         let peers = format!("\u{feff}{next_peer}# old\n{}", peer.trim()).replace('\n', "\r\n");
         assert_eq!(without(&format!("{peer}{client}{next_peer}"), &peers), client);
+        let joined = format!("{}{next_peer}", peer.trim());
+        assert_eq!(without(&format!("{peer}{client}{next_peer}"), &joined), client);
     }
 }

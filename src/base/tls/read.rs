@@ -162,7 +162,7 @@ fn parse_key(
 }
 
 /// Parses all PEM sections of type `T`. Fails if any is malformed.
-fn sections<T: PemObject>(
+pub(super) fn sections<T: PemObject>(
     flag: &'static str,
     path: &Path,
     bytes: &[u8],
