@@ -79,13 +79,14 @@ optimised: prepare
 	$(RELEASE_ENV) cargo build --release --bin orrery
 
 # Shares the dependencies of the development build. The binary goes elsewhere, since tests may be running theirs.
+# etcdctl is built meanwhile, in a pipeline, because a background job would survive Ctrl-C.
 run-build: prepare
 	@$(ROCKSDB)
-	@GOFLAGS="$$GOFLAGS -p=1" nice -n 19 tests/get-etcdctl.sh $(dir $(RUN_BIN)) & \
+	@GOFLAGS="$$GOFLAGS -p=1" nice -n 19 tests/get-etcdctl.sh $(dir $(RUN_BIN)) >&2 | \
 	CARGO_BUILD_BUILD_DIR='$(CARGO_TARGET_DIR)' cargo build --features shared-dependencies --bin orrery \
-	  --target-dir '$(CARGO_TARGET_DIR)/run' --config deploy/build/run.toml; built=$$?; wait; exit $$built
+	  --target-dir '$(CARGO_TARGET_DIR)/run' --config deploy/build/run.toml
 	@install -CD $(CARGO_TARGET_DIR)/run/debug/orrery $(RUN_BIN)
-	@ln -sf orrery $(dir $(RUN_BIN))etcdutl
+	@[ -x $(dir $(RUN_BIN))etcdctl ] || echo 'etcdctl could not be built. Install version 3.6 or later to follow the manual.' >&2
 
 build: optimised ## build the release binary
 	@deploy/separate-symbols.sh $(ORRERY)
@@ -206,10 +207,10 @@ deny: setup $(DENY)
 INSTALL := env -u CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=0 cargo install --debug --quiet --locked --root $(TOOLS)
 
 $(DENY):
-	deploy/build/prebuilt.sh $(@D) $(@F) || $(INSTALL) cargo-deny@0.20.2
+	deploy/build/prebuilt.sh $(@D) $(@F) || $(INSTALL) cargo-deny@0.19.0
 
 $(NEXTEST):
-	deploy/build/prebuilt.sh $(@D) $(@F) || $(INSTALL) --no-default-features --features default-no-update cargo-nextest@0.9.152
+	deploy/build/prebuilt.sh $(@D) $(@F) || $(INSTALL) --no-default-features --features default-no-update cargo-nextest@0.9.132
 
 $(DEB):
 	$(INSTALL) cargo-deb@3.8.0
@@ -220,7 +221,7 @@ fuzz: setup
 
 # Optimization for runs long enough to justify minutes of compilation. It also covers generic code, such as
 # tokio's, which is compiled with the crate that instantiates it. Functions are inlined only within a codegen unit.
-OPTIMISED := $(foreach crate,orrery $(addprefix orrery-,base raft-log storage store state-machine watch-hub raft node member api),\
+OPTIMISED := $(foreach crate,orrery $(addprefix orrery-,base raft-log storage store state-machine watch-hub raft node member),\
   $(foreach setting,opt-level=2 codegen-units=1 incremental=false debug=false,--config profile.dev.package.$(crate).$(setting)))
 
 # Deterministic simulation of three members with faults, from many seeds (SEEDS=2000) or one (SEED=7).

@@ -10,6 +10,13 @@ make=(make --no-print-directory)
 server=$reports/orrery
 cases=${CASES:-../shared/cases}
 
+tests/get-go.sh >/dev/null && has_go=true || has_go=false
+
+# A step that needs Go, or the etcd that Go builds.
+go_step() {
+    if $has_go; then step "$@"; else skip "$1: Go cannot be installed"; fi
+}
+
 build() {
     cargo test --no-run --workspace && cp "$CARGO_TARGET_DIR/debug/orrery" "$server"
 }
@@ -17,26 +24,26 @@ build() {
 lints() {
     step check nice -n 19 "${make[@]}" check
     step client-lints nice -n 19 tests/clients/lint.sh
-    step go-check nice -n 19 "${make[@]}" go-check
-    step reports tests/steps-test.sh
+    go_step go-check nice -n 19 "${make[@]}" go-check
+    go_step reports tests/steps-test.sh
     step fuzz-build nice -n 19 fuzz/run smoke-build
 }
 
 # These do not run cargo, so they need not wait for the lints' lock on the build directory.
 client_tests() {
-    step go-helpers "${make[@]}" ORRERY_BIN="$server" go-helpers
-    step interop "${make[@]}" ORRERY_BIN="$server" interop
-    step manual "${make[@]}" ORRERY_BIN="$server" manual-test
-    step formats "${make[@]}" ORRERY_BIN="$server" formats-test
+    go_step go-helpers "${make[@]}" ORRERY_BIN="$server" go-helpers
+    go_step interop "${make[@]}" ORRERY_BIN="$server" interop
+    go_step manual "${make[@]}" ORRERY_BIN="$server" manual-test
+    go_step formats "${make[@]}" ORRERY_BIN="$server" formats-test
     # What people have: its commands, and members of it beside members of this build.
     if [ -x "$cases/run" ]; then
-        step released "$cases/run" "$server" released
+        go_step released "$cases/run" "$server" released
     else
         skip "compatibility with the released build: CASES names no directory with its cases"
     fi
 }
 
-step peers "${make[@]}" peers
+go_step peers "${make[@]}" peers
 if [ -z "${PROMETHEUS:-}" ] && prometheus=$(tests/get-prometheus.sh); then
     export PROMETHEUS=$prometheus
 fi
@@ -50,7 +57,7 @@ step tests "${make[@]}" rust-tests
 cat "$reports/lints.out"
 
 step fuzz fuzz/run smoke
-step recovery "${make[@]}" ORRERY_BIN="$server" recovery SEEDS=10
+go_step recovery "${make[@]}" ORRERY_BIN="$server" recovery SEEDS=10
 # Members in namespaces and on disks of their own, broken on purpose.
 if [ "$(id -u)" = 0 ] && "${make[@]}" jepsen-probe; then
     # Always the same seeds: what a change is judged by.

@@ -3,10 +3,7 @@
 set -euo pipefail
 here=$(dirname "$0")
 
-if go_dir=$("$here/get-go.sh") && peers=$(PATH=$go_dir:$PATH "$here/interop/build-peers.sh" etcdctl); then
-    mkdir -p "$1"
-    ln -sf "$peers/etcdctl" "$1"
-else
-    echo 'Cannot build etcdctl. Install version 3.6 or later to follow the manual.' >&2
-    exit 1
-fi
+go_dir=$("$here/get-go.sh")
+peers=$(PATH=$go_dir:$PATH "$here/interop/build-peers.sh" etcdctl)
+mkdir -p "$1"
+ln -sf "$peers/etcdctl" "$1"

@@ -14,6 +14,6 @@ go test -json "$@" | jq --null-input --raw-input --join-output --unbuffered --ar
             .print = ["SKIPPED \($event.Test): \($held[-2] // "\n" | sub("^ *[^ ]+[.]go:[0-9]+: "; ""))"] | delpaths([$path])
         elif $event.Action == "fail" and ($verbose | not) then
             .print = (if $event.Test then $held else [getpath($path[:2]) // {} | .[][]] end) | delpaths([$path])
-        elif $event.Action == "pass" then delpaths([$path])
+        elif $event.Action == "pass" then .print = [$held[] | match("SKIPPED.*\n").string] | delpaths([$path])
         else . end;
         .print[])'

@@ -27,4 +27,6 @@ fi
 # The script lies outside of its crate, so cargo has noted it by the path of the other checkout, and would look there.
 cmp -s "$last/proto/build.rs" proto/build.rs || rm -f "$1"/*/.fingerprint/orrery-base-*/dep-build-script-*
 mkdir -p "$1"
+# In older fuzzing caches, this is a symbolic link.
+rm -f "$stamp"
 echo "$PWD" >"$stamp"

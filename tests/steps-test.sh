@@ -21,6 +21,7 @@ check '' 1 'failed: one' false
 check '' 0 '  - disks: no root' echo 'SKIPPED disks: no root'
 check true 1 '1 parts skipped; failed: unexpected-skips' echo 'SKIPPED: no root'
 check true 0 '1 parts skipped; failed: nothing' echo 'SKIPPED advisories: cannot fetch them'
+check true 1 'failed: unexpected-skips' printf 'SKIPPED disks: \377\n'
 # shellcheck disable=SC2016 # The step expands it.
 check true 1 '  - power_loss: no disk' sh -c 'echo "SKIPPED power_loss: no disk" >>"$ORRERY_SKIP_LOG"'
 
@@ -31,11 +32,13 @@ package steps
 import ("testing"; "time")
 
 func TestSkips(t *testing.T) { t.Run("inner", func(t *testing.T) { t.Skip("no etcd") }) }
+func TestPartly(t *testing.T) { t.Log("SKIPPED a part: no etcd") }
 func TestFails(t *testing.T) { t.Error("wrong revision") }
 func TestHangs(t *testing.T) { time.Sleep(time.Hour) }
 GO
 check true 1 '  - TestSkips/inner: no etcd' "$here/go-test.sh" -run Skips
 check '' 0 '1 parts skipped' "$here/go-test.sh" -v -run Skips
+check true 1 '  - a part: no etcd' "$here/go-test.sh" -run Partly
 check '' 1 'wrong revision' "$here/go-test.sh" -run Fails
 check '' 1 'test timed out' "$here/go-test.sh" -timeout 100ms -run Hangs
 echo 'func broken() { missing() }' >>steps_test.go

@@ -44,7 +44,8 @@ finish() {
         tail -n 15 "$reports/$name.log"
     done
     grep -ahE '^ *(--- FAIL:|FAIL \[)' "$reports"/*.log | sort -u
-    unexpected=$(printf '%s\n' "${skipped[@]}" | grep -vEf <(grep '^[^#]' "$expected_skips"))
+    unexpected=$(printf '%s\n' "${skipped[@]}" | LC_ALL=C grep -avEf <(grep '^[^#]' "$expected_skips")) \
+        || [ $? = 1 ] || failed+=(expected-skips.txt)
     if [ "${CI:-}" = true ] && [ -n "$unexpected" ]; then
         printf '=== skipped, but not in %s\n%s\n' "$expected_skips" "$unexpected"
         failed+=(unexpected-skips)
