@@ -15,7 +15,8 @@ build() {
     [ -x "$peers/$1" ] && return
     echo "building $1 $version" >&2
     # Written beside its name and renamed, so that a killed build leaves no half binary.
-    go build -trimpath -o "$peers/$1.$$" "$2"
+    # Without -trimpath, the tests reuse the compiled packages.
+    go build -o "$peers/$1.$$" "$2"
     mv "$peers/$1.$$" "$peers/$1"
 }
 
