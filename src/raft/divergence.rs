@@ -43,6 +43,12 @@ pub fn is_restored(id: LogId) -> bool {
     (id.term, id.index) == (0, 1)
 }
 
+/// Returns whether a store that is durable up to `id` was written from a Raft log. A new or freshly
+/// restored store has none yet.
+pub fn needs_log(id: Option<LogId>) -> bool {
+    id.is_some_and(|id| id.term > 0)
+}
+
 /// Returns whether two positions may come from the same restored snapshot.
 fn is_same_snapshot(a: LogId, b: LogId) -> bool {
     is_restored(a) && is_restored(b) && (a.node == b.node || a.node == 0 || b.node == 0)

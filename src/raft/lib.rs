@@ -58,7 +58,7 @@ pub use apply::decode_entry;
 pub use apply::{ApplyEvent, ApplyListener, EntryType, Outcome, ProposalId};
 pub use clock::WallClock;
 pub use divergence::Divergence;
-pub use divergence::is_restored;
+pub use divergence::{is_restored, needs_log};
 pub use force_new_cluster::{FORCED_ENTRIES, ForceResult, force_new_cluster};
 pub use formats::{Formats, PersistFormat};
 pub use frame::PAYLOAD_BYTES_MAX;

@@ -106,6 +106,7 @@ mod tests {
                 Some(EtcdError::InvalidAuthToken),
             ),
             ("etcdserver: too large lease TTL", None),
+            ("etcdserver: this cluster keeps the keys that begin with /large/", None),
             ("etcdserver: this cluster keeps the keys that begin with permission denied", None),
         ] {
             assert_eq!(EtcdError::parse(message), expected, "{message}");

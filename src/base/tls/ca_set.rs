@@ -63,7 +63,8 @@ impl CaSet {
             write(&dir.join(CA_FILE), &[clients.certificate(), peer_pem].concat(), 0o644)?;
         }
         let all = clients.certificate();
-        let client_pem = peer_pem.map(|peers| without(all, peers)).filter(|s| !s.trim().is_empty());
+        let peer_cas = peer_pem.map(|pem| certificates(&path, pem)).transpose()?;
+        let client_pem = peer_cas.map(|cas| without(all, &cas)).filter(|s| !s.trim().is_empty());
         let (client_pem, path) = (client_pem.as_deref().unwrap_or(all), dir.join(CLIENT_CA_FILE));
         if fs::read_to_string(&path).ok().as_deref() != Some(client_pem) {
             write(&path, client_pem, 0o644)?;
@@ -105,15 +106,18 @@ fn peer_ca(dir: &Path, years: u32) -> Result<CertificateAuthority, Error> {
     )
 }
 
+/// Parses `pem`, which was read from `path`.
+fn certificates(path: &Path, pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+    read::sections("", path, pem.trim_start_matches('\u{feff}').as_bytes(), "certificate")
+}
+
 /// Removes each certificate of `others` from `bundle`. There are several while a CA is replaced.
-fn without(bundle: &str, others: &str) -> String {
-    let certificates = |text: &str| -> Vec<CertificateDer<'static>> {
-        let text = text.trim_start_matches('\u{feff}');
-        read::sections("", Path::new(""), text.as_bytes(), "certificate").unwrap_or_default()
+fn without(bundle: &str, others: &[CertificateDer<'static>]) -> String {
+    let is_other = |block| {
+        certificates(Path::new(""), block).is_ok_and(|all| all.iter().any(|c| others.contains(c)))
     };
-    let others = certificates(others);
     let blocks = bundle.split_inclusive("-----END CERTIFICATE-----");
-    let kept = blocks.filter(|block| !certificates(block).iter().any(|der| others.contains(der)));
+    let kept = blocks.filter(|block| !is_other(block));
     kept.collect::<String>().trim_start().to_owned()
 }
 
@@ -133,8 +137,24 @@ mod tests {
             |body| format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
         let [client, peer, next_peer] = ["AAAA", "BBBB", "CCCC"].map(pem);
         let peers = format!("\u{feff}{next_peer}# old\n{}", peer.trim()).replace('\n', "\r\n");
-        assert_eq!(without(&format!("{peer}{client}{next_peer}"), &peers), client);
         let joined = format!("{}{next_peer}", peer.trim());
-        assert_eq!(without(&format!("{peer}{client}{next_peer}"), &joined), client);
+        for peers in [peers, joined] {
+            let peers = certificates(Path::new(""), &peers).unwrap();
+            assert_eq!(without(&format!("{peer}{client}{next_peer}"), &peers), client);
+        }
+    }
+
+    #[test]
+    fn malformed_peer_bundle_leaves_client_cas_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        CaSet::open_or_create(dir.path(), 1, false).unwrap();
+        let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
+        let before = read(CLIENT_CA_FILE);
+        let malformed = "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n";
+        fs::write(dir.path().join(PEER_CA_FILE), read(PEER_CA_FILE) + malformed).unwrap();
+
+        let error = CaSet::open_or_create(dir.path(), 1, false).err().unwrap().to_string();
+        assert!(error.contains(PEER_CA_FILE), "{error}");
+        assert_eq!(read(CLIENT_CA_FILE), before);
     }
 }

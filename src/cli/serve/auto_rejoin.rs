@@ -199,9 +199,7 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
         Err(error) => return error.is_corruption().then(|| error.to_string()),
     };
     if !has_log {
-        // A freshly restored state has term 0 and no log yet.
-        let needs_log = storage.durable().is_some_and(|id| id.term > 0);
-        return needs_log.then(|| "Raft log is missing".to_owned());
+        return raft::needs_log(storage.durable()).then(|| "Raft log is missing".to_owned());
     }
     match Log::open(Arc::new(raft_log::OsFs), log_options(&data_dir)) {
         Err(error @ (raft_log::Error::Corrupt { .. } | raft_log::Error::Missing { .. })) => {

@@ -154,3 +154,22 @@ async fn member_without_log_files_starts_only_by_force() {
     cluster.restart(&[0]).await.unwrap();
     assert_eq!(cluster.client(0).await.get("key9", None).await.unwrap().count(), 1);
 }
+
+#[tokio::test]
+async fn member_without_log_and_newest_store_file_does_not_start() {
+    let Some(mut cluster) = cluster(&[]).await else { return };
+    cluster.stop(0).await;
+    cluster.restart(&[0]).await.unwrap();
+    cluster.client(0).await.put("later", "value", None).await.unwrap();
+    cluster.stop(0).await;
+    cluster.kill(&[1, 2]);
+    let log_dir = cluster.data_dir(0).join("log");
+    std::fs::remove_dir_all(&log_dir).unwrap();
+    let list = |dir| std::fs::read_dir(dir).into_iter().flatten().map(|file| file.unwrap().path());
+    let files = list(cluster.data_dir(0).join("state")).flat_map(list);
+    let newest = files.filter(|path| path.extension().is_some_and(|end| end == "sst")).max();
+    std::fs::remove_file(newest.unwrap()).unwrap();
+
+    cluster.restart(&[0]).await.unwrap_err();
+    assert_eq!(list(log_dir).count(), 0, "{}", cluster.log(0));
+}

@@ -22,7 +22,7 @@ use tonic::{Status, metadata::MetadataMap};
 use super::{
     Interceptor, compression::Encoding, frames::PREFIX, operations, or_abort, response::Call,
 };
-use crate::grpc::{ListenerDefault, method, redirect::RedirectScope, status};
+use crate::grpc::{ListenerDefault, RpcResult, method, redirect::RedirectScope, status};
 use base::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     TxnRequest, TxnResponse, kv_server::Kv,
@@ -31,7 +31,7 @@ use base::proto::etcdserverpb::{
 /// Maximum request size. Above it, the router's overhead is small compared to copying.
 const BYTES_MAX: usize = 64 << 10;
 
-type Reply<'a, A> = BoxFuture<'a, Result<tonic::Response<A>, Status>>;
+type Reply<'a, A> = BoxFuture<'a, RpcResult<A>>;
 
 /// The methods of [`Kv`] that have a fast path, in a form that allows a trait object.
 trait Service: Send + Sync {

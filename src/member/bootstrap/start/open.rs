@@ -44,9 +44,7 @@ impl OpenedStorage {
         if let Some(request) = &options.force_new_cluster {
             recovery::force_new_cluster(options, &storage, request)?;
         }
-        // A freshly restored state has term 0 and no log yet.
-        let needs_log = storage.durable().is_some_and(|id| id.term > 0);
-        if needs_log && Log::is_absent(&*options.files, &options.log) {
+        if raft::needs_log(storage.durable()) && Log::is_absent(&*options.files, &options.log) {
             return Err(StartError::LogMissing(options.log.dir.clone()));
         }
         let files = Arc::new(MeteredFileSystem(options.files.clone()));
@@ -74,6 +72,10 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
         Ok(storage) => return Ok(storage),
         Err(err) => err,
     };
+    // Opening it would create an empty log, which appears to have purged nothing.
+    if Log::is_absent(&*options.files, &options.log) {
+        return Err(err.into());
+    }
     let Ok((log, _)) = Log::open(options.files.clone(), options.log.clone()) else {
         return Err(err.into());
     };
