@@ -21,10 +21,16 @@ build() {
     cargo test --no-run --workspace && cp "$CARGO_TARGET_DIR/debug/orrery" "$server"
 }
 
+# The script names dependencies, and otherwise runs only at the end of a release build.
+sbom() {
+    deploy/release/sbom.sh "$server" "$(tests/interop/build-peers.sh)/etcdctl" >/dev/null
+}
+
 lints() {
     step check nice -n 19 "${make[@]}" check
     step client-lints nice -n 19 tests/clients/lint.sh
     go_step go-check nice -n 19 "${make[@]}" go-check
+    if command -v dpkg-query >/dev/null; then go_step sbom sbom; else skip "sbom: needs dpkg"; fi
     go_step reports tests/steps-test.sh
     step fuzz-build nice -n 19 fuzz/run smoke-build
 }

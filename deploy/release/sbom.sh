@@ -15,7 +15,7 @@ metadata=$(cargo metadata --format-version 1 --locked --filter-platform "$(rustc
 
 # bundled CRATE: prints the library's version, which most -sys crates have as build metadata.
 bundled() {
-    grep -oP "^$1\|[^|+]*\+(lz4-|zstd\.)?\K[0-9.]*[0-9]" <<<"$crates"
+    grep -oP "^$1\|[^|+]*\+(lz4-)?\K[0-9.]*[0-9]" <<<"$crates" || { echo "no version of $1 among the dependencies" >&2; return 1; }
 }
 
 aws_lc=$(jq -r '.packages[] | select(.name == "aws-lc-sys").manifest_path | sub("/Cargo.toml$"; "")' <<<"$metadata")
@@ -23,7 +23,6 @@ aws_lc=$(grep -oP 'define AWSLC_VERSION_NUMBER_STRING "\K[^"]+' "$aws_lc/aws-lc/
 rocksdb=$(bundled librocksdb-sys)
 jemalloc=$(bundled tikv-jemalloc-sys)
 lz4=$(bundled lz4-sys)
-zstd=$(bundled zstd-sys)
 rust=$(rustc --version | cut -d' ' -f2)
 
 # Each line has a package URL without the version, the version, a licence and a CPE's vendor and product.
@@ -33,7 +32,6 @@ rust=$(rustc --version | cut -d' ' -f2)
     echo "pkg:github/aws/aws-lc|$aws_lc|ISC AND (Apache-2.0 OR ISC) AND OpenSSL|amazon:aws-lc"
     echo "pkg:github/jemalloc/jemalloc|$jemalloc|BSD-2-Clause|jemalloc:jemalloc"
     echo "pkg:github/lz4/lz4|$lz4|BSD-2-Clause|lz4_project:lz4"
-    echo "pkg:github/facebook/zstd|$zstd|BSD-3-Clause OR GPL-2.0-only|facebook:zstandard"
     echo "pkg:github/rust-lang/rust|$rust|MIT OR Apache-2.0|rust-lang:rust"
     # shellcheck disable=SC2016
     format=(--show --showformat='pkg:deb/debian/${Package}|${Version}\n')

@@ -45,7 +45,7 @@ serves() {
 
 check_files() {
     (cd "$release" && sha256sum --check --quiet SHA256SUMS)
-    jq -e '[.components[].name] | contains(["rocksdb", "aws-lc", "jemalloc", "lz4", "zstd", "openraft", "libc6",
+    jq -e '[.components[].name] | contains(["rocksdb", "aws-lc", "jemalloc", "lz4", "openraft", "libc6",
         "go.etcd.io/etcd/client/v3"]) and (index("proptest") | not)' "$release"/*.cdx.json
     if grep -caF -e "$PWD" -e "$HOME/." "$work/tarball/bin/orrery"; then
         echo 'the binary contains paths of this machine' >&2
