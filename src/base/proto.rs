@@ -68,8 +68,8 @@ include!(concat!(env!("OUT_DIR"), "/each_command.rs"));
 
 /// The generated peer messages refer to these types through `super`.
 use command::{
-    AdminPeerReply, AdminPeerRequest, HealthReport, MemberLog, MigrationReply, MigrationRequest,
-    UsageReply, UsageRequest,
+    AdminPeerReply, AdminPeerRequest, HealthReport, Mark, MemberLog, MigrationReply,
+    MigrationRequest, UsageReply, UsageRequest,
 };
 
 /// Peer RPCs above the Raft layer.

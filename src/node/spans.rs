@@ -175,6 +175,8 @@ pub fn for_peer_request(request: &mut Request) -> Vec<Span> {
         | Request::Usage(_)
         | Request::Care(_)
         | Request::Timing(_)
+        | Request::Liveness(_)
+        | Request::Suspicion(_)
         | Request::Health(_) => Vec::new(),
     }
 }

@@ -2,12 +2,25 @@
 
 use std::time::Duration;
 
+use prost::Message;
 use tokio::time::Instant;
 
 use super::{Raft, transport::LinkState};
-use base::{network::PeerUrl, types::MemberId};
+use base::{network::PeerUrl, proto::peer, types::MemberId};
 
 impl Raft {
+    /// Sends a request, and returns `None` if the peer does not answer within an election timeout
+    /// or runs a release without that request.
+    pub(crate) async fn ask(
+        &self,
+        id: MemberId,
+        request: peer::request::Request,
+    ) -> Option<peer::reply::Reply> {
+        let request = peer::Request { request: Some(request) }.encode_to_vec().into();
+        let reply = self.0.peers.call(id, request, self.timing().election).await.ok()?;
+        peer::Reply::decode(reply).ok()?.reply
+    }
+
     /// Returns whether the peer has been connected for at least `duration`.
     pub fn connected_for(&self, id: MemberId, duration: Duration) -> bool {
         self.connected_since(id).is_some_and(|since| since.elapsed() >= duration)

@@ -3,3 +3,4 @@
 pub(crate) mod campaign;
 pub(crate) mod failure_detector;
 pub(crate) mod fast_election;
+pub(crate) mod suspicion;

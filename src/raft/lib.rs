@@ -17,6 +17,7 @@ mod handler;
 mod history_check;
 mod incoming;
 mod leadership;
+mod liveness;
 mod log_store;
 pub mod message;
 mod metrics;
@@ -80,7 +81,7 @@ use apply::ApplyHandle;
 pub use base::types::Timing;
 use base::{sync::watch, types::MemberId};
 use election::campaign::Candidacy;
-pub use election::campaign::Follower;
+pub use election::{campaign::Follower, failure_detector::DetectionFloor};
 pub(crate) use history_check::HistoryCheck;
 use snapshot::outgoing::OutgoingSnapshots;
 use supervisor::{RaftGuard, RaftSupervisor};
@@ -110,6 +111,7 @@ struct Inner {
     history: HistoryCheck,
     contact: leadership::LeaderContact,
     detector: election::failure_detector::FailureDetector,
+    suspicions: election::suspicion::Suspicions,
     log: raft_log::LogReader,
     retention: log_store::BackupRetentionPoint,
     clock: WallClock,

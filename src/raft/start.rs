@@ -168,6 +168,7 @@ impl Raft {
             history,
             contact: contact.clone(),
             detector: FailureDetector::default(),
+            suspicions: Default::default(),
             log: reader,
             clock: super::WallClock::new(),
             retention: log.retention.clone(),
@@ -182,6 +183,7 @@ impl Raft {
         self.0.supervisor.current().start(&self.0.peers, &self.0.election, first.seed);
         tokio::spawn(first.run(self.clone()));
         tokio::spawn(self.clone().run_fast_election());
+        tokio::spawn(self.clone().run_liveness());
     }
 }
 

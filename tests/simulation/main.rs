@@ -22,6 +22,7 @@ mod panics;
 mod peers;
 mod readers;
 mod recovery;
+mod regions;
 mod witness;
 mod world;
 

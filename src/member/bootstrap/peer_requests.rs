@@ -156,6 +156,8 @@ impl PeerRequestHandler {
                 Reply::Campaign(CampaignReply { leads: self.placement.campaign().await })
             }
             Request::Health(report) => Reply::Health(self.health.exchange(from, report)),
+            Request::Liveness(req) => Reply::Liveness(self.raft.on_liveness(from, req).await),
+            Request::Suspicion(req) => Reply::Suspicion(self.raft.on_suspicion(from, req)),
             Request::Timing(req) => Reply::Timing(self.tuner.handle(req).await),
             Request::Announce(req) => Reply::Announce(self.resolver.on_announce(from, req).await),
             Request::History(history) => Reply::History(self.raft.history().respond(from, history)),
@@ -294,6 +296,8 @@ fn needs_keys(request: &Request) -> bool {
         | Request::Campaign(_)
         | Request::Timing(_)
         | Request::Health(_)
+        | Request::Liveness(_)
+        | Request::Suspicion(_)
         | Request::Log(_)
         | Request::Announce(_)
         | Request::History(_)

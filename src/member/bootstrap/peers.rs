@@ -97,8 +97,10 @@ pub(crate) async fn handle_request(
     let request = peer::Request::decode(request).map_err(|error| RemoteError(error.to_string()))?;
     let mut request = request.request.ok_or(RemoteError(request::UNKNOWN.into()))?;
     let spans = spans::for_peer_request(&mut request);
-    let is_brief =
-        matches!(request, Request::ProposeOnce(_) | Request::ReadIndex(_) | Request::Health(_));
+    let is_brief = matches!(
+        request,
+        Request::ProposeOnce(_) | Request::ReadIndex(_) | Request::Health(_) | Request::Liveness(_)
+    );
     let reply = Box::pin(async move {
         let reply = peer::Reply { reply: Some(handler.handle(from, request).await) };
         drop(spans);

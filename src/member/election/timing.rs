@@ -31,7 +31,7 @@ use base::{
     types::{MemberId, Timing},
 };
 use node::{leadership::leader_ticker, peer_rpc::request, proposal::Proposer};
-use raft::Raft;
+use raft::{DetectionFloor, Raft};
 use store::membership::{
     ClusterTiming, Members, Retune, TIMING_DEFAULT, TimingInput, recommend_timing,
 };
@@ -199,9 +199,12 @@ impl ElectionTimeoutTuner {
 
     /// Runs the adaptive failure detector, unless this member's timing is fixed.
     pub(crate) async fn run_failure_detector(self) {
-        if !self.is_fixed() {
-            self.raft.run_failure_detector().await;
-        }
+        let floor = match self.policy {
+            TimingPolicy::Measured => DetectionFloor::Liveness,
+            TimingPolicy::Preferred(_) => DetectionFloor::Heartbeats,
+            TimingPolicy::Fixed(_) => return,
+        };
+        self.raft.run_failure_detector(floor).await;
     }
 
     /// Runs the background loops.

@@ -3,7 +3,8 @@
 //!
 //! A partitioned region does not refuse connections; its messages simply stop. The normal gap
 //! between messages depends on the network and on load, so the timeout is derived from recently
-//! observed gaps.
+//! observed gaps. Those between heartbeats also grow with distance, so the gaps of a leader that
+//! sends liveness messages are kept apart.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -13,10 +14,17 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 
 use crate::Raft;
-use base::{sync::watch, types::Vote};
+use base::{
+    sync::watch,
+    types::{Timing, Vote},
+};
 
 /// Minimum timeout, in heartbeat intervals. A lost packet is retransmitted sooner than this.
 const HEARTBEATS_MIN: u32 = 4;
+
+/// Minimum timeout for a leader that sends liveness messages. Later messages make TCP retransmit a
+/// lost one after about a round trip.
+const LIVENESS_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 
 /// The timeout is this multiple of the longest observed gap.
 const GAP_FACTOR: u32 = 2;
@@ -24,11 +32,26 @@ const GAP_FACTOR: u32 = 2;
 /// An observed gap is remembered for 1 to 2 windows.
 const WINDOW: Duration = Duration::from_mins(10);
 
+/// The window for liveness messages, which give enough samples sooner.
+const LIVENESS_WINDOW: Duration = Duration::from_secs(30);
+
+/// A longer gap between liveness messages is a failure rather than jitter.
+const LIVENESS_GAP_MAX: Duration = Duration::from_secs(1);
+
 /// A timer that is late by this fraction of the timeout means that this process was paused. The
 /// timeout then starts again, so that pending messages are received first.
 const PAUSE_DIVISOR: u32 = 8;
 
 const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
+
+/// What the shortest timeout of the failure detector depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DetectionFloor {
+    /// The heartbeat interval, because the operator has chosen it.
+    Heartbeats,
+    /// The interval of liveness messages, if the leader sends them.
+    Liveness,
+}
 
 /// Detects an unresponsive leader. Cheap to clone.
 #[derive(Clone, Default)]
@@ -44,16 +67,41 @@ struct ContactHistory {
     leader: Option<(Vote, Instant)>,
     /// The previous leader, which keeps sending for a while if it was wrongly suspected.
     former: Option<(Vote, Instant)>,
-    /// Start of the window that `max_gap` covers.
+    /// The latest leader that sends liveness messages.
+    sends_liveness: Option<Vote>,
+    gaps: LongestGap,
+    liveness_gaps: LongestGap,
+}
+
+#[derive(Default)]
+struct LongestGap {
+    /// Start of the window that `current` covers.
     since: Option<Instant>,
-    max_gap: Duration,
-    prev_max_gap: Duration,
+    current: Duration,
+    previous: Duration,
+}
+
+impl LongestGap {
+    /// Records `gap` if it is below `limit`.
+    fn record(&mut self, gap: Duration, limit: Duration, now: Instant, window: Duration) {
+        if self.since.is_none_or(|since| now - since >= window) {
+            self.since = Some(now);
+            self.previous = std::mem::take(&mut self.current);
+        }
+        if gap < limit {
+            self.current = self.current.max(gap);
+        }
+    }
+
+    fn timeout(&self, floor: Duration) -> Duration {
+        floor.max(self.current.max(self.previous) * GAP_FACTOR)
+    }
 }
 
 impl ContactHistory {
-    /// Records a message from the leader with `vote`. Gaps of `election` or more are ignored, since
-    /// they indicate a failure rather than jitter.
-    fn record(&mut self, vote: Vote, now: Instant, election: Duration) {
+    /// Records a message from the leader with `vote`. Gaps of an election timeout are ignored,
+    /// since they indicate a failure rather than jitter.
+    fn record(&mut self, vote: Vote, now: Instant, timing: Timing) {
         let leaders = [&mut self.leader, &mut self.former].into_iter().flatten();
         let Some((_, last)) = leaders.into_iter().find(|(seen, _)| *seen == vote) else {
             if self.leader.is_none_or(|(leader, _)| leader.term < vote.term) {
@@ -62,19 +110,20 @@ impl ContactHistory {
             return;
         };
         let gap = now - std::mem::replace(last, now);
-        if self.since.is_none_or(|since| now - since >= WINDOW) {
-            self.since = Some(now);
-            self.prev_max_gap = std::mem::take(&mut self.max_gap);
-        }
-        if gap < election {
-            self.max_gap = self.max_gap.max(gap);
+        self.gaps.record(gap, timing.election, now, WINDOW);
+        if self.sends_liveness == Some(vote) {
+            self.liveness_gaps.record(gap, LIVENESS_GAP_MAX, now, LIVENESS_WINDOW);
         }
     }
 
     /// Returns the time without contact after which the leader is suspected.
-    fn timeout(&self, heartbeat: Duration) -> Duration {
+    fn timeout(&self, heartbeat: Duration, floor: DetectionFloor) -> Duration {
         fail::fail_point!("leader-suspected-early", |_| heartbeat / 20);
-        (heartbeat * HEARTBEATS_MIN).max(self.max_gap.max(self.prev_max_gap) * GAP_FACTOR)
+        let has_liveness = self.leader.is_some_and(|(vote, _)| self.sends_liveness == Some(vote));
+        match has_liveness && floor == DetectionFloor::Liveness {
+            true => self.liveness_gaps.timeout(LIVENESS_TIMEOUT_MIN),
+            false => self.gaps.timeout(heartbeat * HEARTBEATS_MIN),
+        }
     }
 }
 
@@ -85,10 +134,15 @@ impl FailureDetector {
 
     /// Suspects a leader that has been silent for the timeout, counted from `resumed` at the
     /// earliest. Returns the timeout and when it can next expire.
-    fn check(&self, heartbeat: Duration, resumed: Instant) -> (Duration, Instant) {
+    fn check(
+        &self,
+        heartbeat: Duration,
+        floor: DetectionFloor,
+        resumed: Instant,
+    ) -> (Duration, Instant) {
         let history = self.history();
         let now = Instant::now();
-        let timeout = history.timeout(heartbeat);
+        let timeout = history.timeout(heartbeat, floor);
         if let Some((leader, contact)) = history.leader {
             let expiry = contact.max(resumed) + timeout;
             if expiry > now {
@@ -110,20 +164,29 @@ impl Raft {
     /// Records a message from `leader`.
     pub(crate) fn record_contact(&self, leader: Vote) {
         let detector = &self.0.detector;
-        let election = self.timing().election;
+        let timing = self.timing();
         let mut history = detector.history();
-        history.record(leader, Instant::now(), election);
+        history.record(leader, Instant::now(), timing);
         if history.leader.is_some_and(|(latest, _)| latest == leader) {
             detector.suspect.send_if_changed(None);
         }
     }
 
+    /// Records a liveness message from `leader`.
+    pub(crate) fn record_liveness(&self, leader: Vote) {
+        self.record_contact(leader);
+        let mut history = self.0.detector.history();
+        if history.leader.is_some_and(|(latest, _)| latest == leader) {
+            history.sends_liveness = Some(leader);
+        }
+    }
+
     /// Runs the failure detector until Raft stops.
-    pub async fn run_failure_detector(self) {
+    pub async fn run_failure_detector(self, floor: DetectionFloor) {
         let detector = &self.0.detector;
         let mut resumed = Instant::now();
         while !self.is_stopped() {
-            let (timeout, expiry) = detector.check(self.timing().heartbeat, resumed);
+            let (timeout, expiry) = detector.check(self.timing().heartbeat, floor, resumed);
             // Wake shortly before the expiry too, to notice a pause that ends near it. While the
             // leader is healthy, a tick that other jobs share usually comes first.
             let now = Instant::now();
@@ -143,17 +206,18 @@ mod tests {
     use super::*;
 
     const HEARTBEAT: Duration = Duration::from_millis(100);
-    const ELECTION: Duration = Duration::from_secs(1);
+    const TIMING: Timing = Timing { heartbeat: HEARTBEAT, election: Duration::from_secs(1) };
+    const FLOOR: DetectionFloor = DetectionFloor::Liveness;
 
     #[tokio::test(start_paused = true)]
     async fn timeout_restarts_after_pause() {
         let (detector, start) = (FailureDetector::default(), Instant::now());
         let leader = Vote { term: 1, node: 1, committed: true };
-        detector.history().record(leader, start, ELECTION);
+        detector.history().record(leader, start, TIMING);
         sleep_until(start + 4 * HEARTBEAT).await;
-        assert_eq!(detector.check(HEARTBEAT, start + HEARTBEAT).1, start + 5 * HEARTBEAT);
+        assert_eq!(detector.check(HEARTBEAT, FLOOR, start + HEARTBEAT).1, start + 5 * HEARTBEAT);
         assert_eq!(*detector.suspect.borrow(), None);
-        detector.check(HEARTBEAT, start);
+        detector.check(HEARTBEAT, FLOOR, start);
         assert_eq!(*detector.suspect.borrow(), Some(leader));
     }
 
@@ -167,9 +231,28 @@ mod tests {
         all.sort_unstable();
         for (at, term) in all {
             let vote = Vote { term, node: term, committed: true };
-            history.record(vote, start + Duration::from_millis(at), ELECTION);
+            history.record(vote, start + Duration::from_millis(at), TIMING);
         }
-        assert_eq!(history.timeout(HEARTBEAT), Duration::from_millis(expected_ms));
+        assert_eq!(history.timeout(HEARTBEAT, FLOOR), Duration::from_millis(expected_ms));
+    }
+
+    #[test]
+    fn liveness_makes_the_timeout_independent_of_the_heartbeat() {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let timing = Timing { heartbeat: ms(250), election: ms(2500) };
+        let leader = Vote { term: 1, node: 1, committed: true };
+        let mut history = ContactHistory::default();
+        let timeout_after = |history: &mut ContactHistory, arrivals: &[u64]| {
+            arrivals.iter().for_each(|at| history.record(leader, start + ms(*at), timing));
+            history.timeout(timing.heartbeat, FLOOR)
+        };
+        assert_eq!(timeout_after(&mut history, &[0, 520]), ms(1040));
+        history.sends_liveness = Some(leader);
+        assert_eq!(timeout_after(&mut history, &[550, 600]), ms(300));
+        assert_eq!(timeout_after(&mut history, &[820]), ms(440));
+        assert_eq!(history.timeout(timing.heartbeat, DetectionFloor::Heartbeats), ms(1040));
+        assert_eq!(timeout_after(&mut history, &[2000]), ms(440));
+        assert_eq!(timeout_after(&mut history, &[31_000, 62_000]), ms(300));
     }
 
     #[test]

@@ -12,14 +12,14 @@
 
 use std::io;
 
-use futures::future::join_all;
+use futures::FutureExt;
 use openraft::{async_runtime::watch::WatchReceiver, raft::TransferLeaderRequest};
-use tokio::time::timeout;
+use tokio::{task::unconstrained, time::timeout};
 use tracing::info;
 
 use crate::{
     OpenMetrics, PeerError, Raft,
-    message::{LeaderLostReply, LeaderLostRequest, Reply, Request},
+    message::{LeaderLostReply, LeaderLostRequest},
     transport::LinkState,
     type_config::{log_id_from_open, log_id_to_open, vote_from_open, vote_to_open},
     witness::Rank,
@@ -58,30 +58,31 @@ impl Raft {
         // The requester may simply have noticed first.
         let lost = timeout(self.timing().heartbeat, lost).await.is_ok();
         let vote = self.with_metrics(current_vote);
-        // A member that cannot become leader must not outrank one that can.
-        let last = self.last_entry().filter(|_| self.may_take_over());
-        LeaderLostReply { lost: lost && vote == request.vote, last }
+        LeaderLostReply { lost: lost && vote == request.vote, last: self.last_entry_as_candidate() }
+    }
+
+    /// Returns `None` if this member cannot become leader, so that it outranks none that can.
+    pub(super) fn last_entry_as_candidate(&self) -> Option<LogId> {
+        self.last_entry().filter(|_| self.may_take_over())
     }
 
     /// Campaigns if a quorum confirms the loss and this member ranks highest in it.
     async fn try_fast_election(&self, vote: Vote) {
         let voters = self.voters();
-        if self.is_joint() || !voters.contains(&self.id()) || !self.may_take_over() {
+        if self.is_joint() || !voters.contains(&self.id()) {
             return;
         }
         let others = voters.iter().copied();
-        let others = others.filter(|voter| *voter != self.id() && voter.0 != vote.node);
-        let replies = join_all(others.map(async |other| {
-            let limit = self.timing().heartbeat * 2;
-            let request = Request::LeaderLost(LeaderLostRequest { vote });
-            match self.0.peers.request(other, request, limit).await {
-                Ok(Reply::LeaderLost(reply)) if reply.lost => Some(self.rank(reply.last, other)),
-                _ => None,
-            }
-        }));
-        let confirmed: Vec<_> = replies.await.into_iter().flatten().collect();
+        let others = Vec::from_iter(others.filter(|id| *id != self.id() && id.0 != vote.node));
+        self.announce_suspicion(vote, &others);
+        if !self.may_take_over() {
+            return;
+        }
+        let confirmed = self.collect_suspicions(vote, others, voters.len() / 2).await;
         let last = self.last_entry();
-        if !is_successor(self.rank(last, self.id()), &confirmed, voters.len()) {
+        // The leader may have been heard from in the meantime.
+        let is_lost = unconstrained(self.wait_leader_lost(vote)).now_or_never().is_some();
+        if !is_lost || !is_successor(self.rank(last, self.id()), &confirmed, voters.len()) {
             return;
         }
         info!(leader = %MemberId(vote.node), "leader is lost; starting fast election");

@@ -154,6 +154,11 @@ impl World {
         }
     }
 
+    /// Sets a fixed one-way latency on one link.
+    pub(crate) fn set_link_latency(&self, (a, b): (usize, usize), one_way_ms: u64) {
+        self.network.set_link_latency(host(a), host(b), Duration::from_millis(one_way_ms));
+    }
+
     pub(super) fn set_latency(&self, (a, b): (usize, usize), latency_ms: u64) {
         let latency = Duration::from_millis(latency_ms);
         self.network.set_link_max_message_latency(host(a), host(b), latency);
