@@ -156,7 +156,7 @@ async fn member_without_log_files_starts_only_by_force() {
 }
 
 #[tokio::test]
-async fn member_without_log_and_newest_store_file_does_not_start() {
+async fn member_without_log_and_newest_store_file_starts_only_by_force() {
     let Some(mut cluster) = cluster(&[]).await else { return };
     cluster.stop(0).await;
     cluster.restart(&[0]).await.unwrap();
@@ -172,4 +172,7 @@ async fn member_without_log_and_newest_store_file_does_not_start() {
 
     cluster.restart(&[0]).await.unwrap_err();
     assert_eq!(list(log_dir).count(), 0, "{}", cluster.log(0));
+    cluster.set_member_flags(0, &["--force-new-cluster"]);
+    cluster.restart(&[0]).await.unwrap();
+    assert_eq!(cluster.client(0).await.get("key9", None).await.unwrap().count(), 1);
 }

@@ -72,8 +72,9 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
         Ok(storage) => return Ok(storage),
         Err(err) => err,
     };
-    // Opening it would create an empty log, which appears to have purged nothing.
-    if Log::is_absent(&*options.files, &options.log) {
+    // Opening it would create an empty log, which appears to have purged nothing. Only a forced
+    // start accepts that loss.
+    if options.force_new_cluster.is_none() && Log::is_absent(&*options.files, &options.log) {
         return Err(err.into());
     }
     let Ok((log, _)) = Log::open(options.files.clone(), options.log.clone()) else {
