@@ -5,14 +5,17 @@ mod check;
 mod diagram;
 pub(crate) mod journal;
 mod keys;
+mod member;
 mod page;
 pub(crate) mod probe;
 mod prober;
+mod remote;
 mod run;
 mod runner;
 mod stats;
 mod summary;
 mod terminal;
+mod timeline;
 
 use std::{
     ffi::OsString,
@@ -23,12 +26,16 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, bail, ensure};
-use clap::Parser;
+use clap::{CommandFactory, Parser, parser::ValueSource};
 
 use self::{probe::Op, prober::Plan, run::History, summary::Summary};
 use super::cluster_dir::{ClusterDir, DIRECTORY};
 use base::{
-    tool::{Format, Invocation, client::duration, parse},
+    tool::{
+        Format, Invocation,
+        client::{Connection, duration},
+        parse,
+    },
     types::Level,
 };
 
@@ -39,8 +46,9 @@ const RATE_MIN: f64 = 0.01;
 /// The levels that etcd supports: linearizable and serializable.
 const ETCD_LEVELS: [Level; 2] = [Level::Strong, Level::Prefix];
 
-/// Measure availability, latency and consistency from every region of a local cluster created by
-/// `orrery up`. Exits with status 1 if a read is inconsistent or a write may be lost.
+/// Measure availability, latency and consistency in every region of a local cluster created by
+/// `orrery up`, or of any Orrery or etcd cluster given by --endpoints or --region. Exits with
+/// status 1 if a read is inconsistent or a write may be lost.
 #[derive(Debug, Parser)]
 #[command(name = "orrery sla")]
 pub(super) struct Arguments {
@@ -48,6 +56,15 @@ pub(super) struct Arguments {
     #[arg(long, short = 'o', value_name = "DIR", default_value = DIRECTORY)]
     #[arg(visible_alias = "dir")]
     output: PathBuf,
+
+    /// A region and its endpoints. Repeat it for each region. With --endpoints instead, each
+    /// endpoint is reported separately.
+    #[arg(long = "region", value_name = "NAME=ENDPOINTS")]
+    regions: Vec<remote::RegionEndpoints>,
+
+    /// Prefix under which the run creates a range of its own. It touches no other key.
+    #[arg(long, default_value = keys::PREFIX)]
+    prefix: String,
 
     /// How long to probe, such as 90s, 10m or 1h. If interrupted, reports the results so far.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration, default_value = "1m")]
@@ -66,8 +83,8 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "5s")]
     max_staleness: Duration,
 
-    /// Base path of the report files: FILE.html, FILE.svg, FILE.json, and the request history
-    /// FILE.jsonl.
+    /// Base path of the report files: FILE.html, FILE.svg, FILE.latency.svg, FILE.json, and the
+    /// request history FILE.jsonl.
     #[arg(long, value_name = "FILE", default_value = "sla-report")]
     report: PathBuf,
 
@@ -82,6 +99,13 @@ pub(super) struct Arguments {
     /// Output format (table, json).
     #[arg(short = 'w', long = "write-out", default_value = "table")]
     write_out: Format,
+
+    #[command(flatten, next_help_heading = "Connection options")]
+    connection: Connection,
+
+    /// Whether the cluster is given by its endpoints.
+    #[arg(skip)]
+    is_remote: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -97,10 +121,18 @@ fn levels(text: &str) -> Result<Levels, String> {
 
 /// Runs the command. `args` must start with `sla`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let args: Arguments = match parse(args).map_err(|err| anyhow!("sla: {}", err.message))? {
+    let matches = Arguments::command().try_get_matches_from(&args);
+    let mut args: Arguments = match parse(args).map_err(|err| anyhow!("sla: {}", err.message))? {
         Invocation::Print(text) => return Ok(base::tool::print(&text)),
         Invocation::Run(args) => args,
     };
+    // ETCDCTL_ENDPOINTS alone must not direct the load at another cluster.
+    let matches = matches?;
+    let [dir, endpoints, regions] = ["output", "endpoints", "regions"]
+        .map(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
+    args.is_remote = endpoints || regions;
+    let is_ambiguous = dir && args.is_remote || endpoints && regions;
+    ensure!(!is_ambiguous, "sla: use only one of --dir, --endpoints and --region");
     let summary = build_report(&args).context("sla")?;
     let text = match args.write_out {
         Format::Table => terminal::table(&summary),
@@ -122,7 +154,9 @@ fn build_report(args: &Arguments) -> anyhow::Result<Summary> {
     let history = match &args.from {
         Some(file) => load_history(file)?,
         None => {
-            ClusterDir::new(&args.output)?.load_state()?;
+            if !args.is_remote {
+                ClusterDir::new(&args.output)?.load_state()?;
+            }
             // Fail before the run if the history is not writable. An earlier history is kept until
             // the run ends.
             let path = args.report.with_added_extension("jsonl");
@@ -139,6 +173,7 @@ fn build_report(args: &Arguments) -> anyhow::Result<Summary> {
     let other = other.as_ref().map(|(summary, history)| (history, summary));
     let runs: Vec<_> = std::iter::once(run).chain(other).collect();
     write(&args.report, "svg", &diagram::svg(&runs, diagram::Width::Wide))?;
+    write(&args.report, "latency.svg", &timeline::svg(&runs))?;
     write(&args.report, "html", &page::html(run, other))?;
     Ok(summary)
 }
@@ -155,26 +190,32 @@ fn write(report: &Path, extension: &str, text: &str) -> anyhow::Result<()> {
 }
 
 fn probe(args: &Arguments) -> anyhow::Result<History> {
-    let output = ClusterDir::new(&args.output)?;
-    let state = output.load_state()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
-    let levels = match (&args.levels, &state.plan.server) {
-        (None, None) => Level::ALL.into_iter().rev().collect(),
-        (None, Some(_)) => ETCD_LEVELS.to_vec(),
-        (Some(Levels(levels)), server) => {
-            let supported = |level| server.is_none() || ETCD_LEVELS.contains(level);
-            if let Some(unknown) = levels.iter().find(|level| !supported(level)) {
-                bail!("--levels {}: supported only by Orrery members", unknown.name());
-            }
-            levels.clone()
+    if args.is_remote {
+        return runtime.block_on(Box::pin(remote::probe(args)));
+    }
+    let output = ClusterDir::new(&args.output)?;
+    let state = output.load_state()?;
+    let plan = args.plan(state.plan.server.is_none())?;
+    runtime.block_on(runner::probe_all(&output, &state, plan, &args.prefix))
+}
+
+impl Arguments {
+    fn plan(&self, is_orrery: bool) -> anyhow::Result<Plan> {
+        let levels = match &self.levels {
+            None if is_orrery => Level::ALL.into_iter().rev().collect(),
+            None => ETCD_LEVELS.to_vec(),
+            Some(Levels(levels)) => levels.clone(),
+        };
+        if let Some(unknown) = levels.iter().find(|it| !is_orrery && !ETCD_LEVELS.contains(it)) {
+            bail!("--levels {}: supported only by Orrery members", unknown.name());
         }
-    };
-    let plan = Plan {
-        ops: [Op::Write].into_iter().chain(levels.into_iter().map(Op::Read)).collect(),
-        rate: args.rate,
-        duration: args.lasting,
-        max_staleness: args.max_staleness,
-    };
-    runtime.block_on(runner::probe_all(&output, &state, plan))
+        Ok(Plan {
+            ops: [Op::Write].into_iter().chain(levels.into_iter().map(Op::Read)).collect(),
+            rate: self.rate,
+            duration: self.lasting,
+            max_staleness: self.max_staleness,
+        })
+    }
 }

@@ -212,15 +212,29 @@ impl Connection {
         source.map_or(Ok(false), |error| Err(format!(": {}", causes(error))))
     }
 
+    /// Returns a channel that connects on first use, and again after a failure.
+    ///
+    /// # Errors
+    /// Fails if the endpoint or a TLS file is invalid.
+    pub fn dial_lazily(&self, endpoint: &str) -> Result<Channel, Failure> {
+        Ok(self.target(endpoint)?.connect_lazy())
+    }
+
+    fn target(&self, endpoint: &str) -> Result<GrpcTarget, Failure> {
+        let url = self.url(endpoint);
+        let tls = url.to_ascii_lowercase().starts_with("https").then(|| self.tls()).transpose()?;
+        let mut target = GrpcTarget::new(&url, tls, self.dial_timeout).map_err(|error| {
+            interrupted(format!("{}: {}", redact_url(endpoint), causes(&error)))
+        })?;
+        target.endpoint =
+            target.endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+        Ok(target)
+    }
+
     pub async fn dial(&self, endpoint: &str) -> Result<Channel, Failure> {
         self.login()?;
         let fail = |msg: String| interrupted(format!("{}: {msg}", redact_url(endpoint)));
-        let url = self.url(endpoint);
-        let tls = url.to_ascii_lowercase().starts_with("https").then(|| self.tls()).transpose()?;
-        let mut target =
-            GrpcTarget::new(&url, tls, self.dial_timeout).map_err(|error| fail(causes(&error)))?;
-        target.endpoint =
-            target.endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+        let (url, target) = (self.url(endpoint), self.target(endpoint)?);
         // The connect timeout covers only TCP, and a hung process still accepts connections.
         let connected = timeout(self.dial_timeout, target.connect()).await;
         let timed_out = |_| {

@@ -17,7 +17,7 @@ use super::{
 use base::types::Level;
 
 /// The style includes a background, so that the image is legible on any page.
-const STYLE: &str = include_str!("diagram.css");
+pub(super) const STYLE: &str = include_str!("diagram.css");
 
 const ROW: f64 = 13.0;
 /// Row pitch, and the extra space between regions.

@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rand::{Rng, seq::IndexedRandom};
 
-/// Prefix of all probe keys.
+/// Default prefix of the probe keys.
 pub(crate) const PREFIX: &str = "orrery-sla/";
 
 /// A key without a write in flight.
@@ -32,15 +32,25 @@ struct State {
 }
 
 impl Keys {
-    /// Creates an empty key set. `run` makes its key names unique.
-    pub(crate) fn new(run: &str, regions: usize) -> Keys {
+    /// Creates an empty key set. Its keys start with `run` and a slash.
+    fn new(run: &str, regions: usize) -> Keys {
         let idle = vec![std::collections::VecDeque::new(); regions];
         let state = State { count: 0, idle, active: Vec::new() };
         Keys { run: run.to_owned(), state: Mutex::new(state) }
     }
 
+    /// Creates an empty key set under `prefix` that no other run uses.
+    pub(crate) fn unique(prefix: &str, regions: usize) -> Keys {
+        Keys::new(&format!("{prefix}{:016x}", rand::random::<u64>()), regions)
+    }
+
+    /// Returns the start and the end of the range that has all keys of this run, and no others.
+    pub(crate) fn range(&self) -> (String, String) {
+        (format!("{}/", self.run), format!("{}0", self.run))
+    }
+
     pub(crate) fn name(&self, key: usize) -> String {
-        format!("{PREFIX}{}/{key:09}", self.run)
+        format!("{}/{key:09}", self.run)
     }
 
     pub(crate) fn count(&self) -> usize {

@@ -30,6 +30,7 @@ pub(crate) fn html(
     for (class, width) in [("broad", Width::Wide), ("narrow", Width::Narrow)] {
         let _ = writeln!(body, "<div class=\"{class}\">{}</div>", diagram::svg(&runs, width));
     }
+    let _ = writeln!(body, "<div class=\"wide\">{}</div>", super::timeline::svg(&runs));
     objectives::write(&mut body, summary, other.map(|(_, summary)| summary));
     round_trips(&mut body, summary);
     plots::latencies(&mut body, history, other.map(|(history, _)| history));
@@ -271,6 +272,13 @@ fn violations(html: &mut String, summary: &Summary) {
 /// Renders the methodology section.
 fn methodology(html: &mut String, summary: &Summary) {
     let bound = Unit::Latency.format(summary.run.max_staleness_ms as f64 / 1000.0);
+    let setup = match summary.run.round_trips_ms.is_empty() {
+        true => "All clients ran on one host, so latency includes its distance from each region.",
+        false => {
+            "All regions run on one machine and share its CPUs and disk; the delays in the \
+                  table above are simulated."
+        }
+    };
     let _ = writeln!(
         html,
         "<h2>Methodology</h2>\n<p>Clients in each region query that region's members in an open \
@@ -279,8 +287,7 @@ fn methodology(html: &mut String, summary: &Summary) {
          are excluded. Availability is 100 % minus the mean error rate per minute (or hour), as \
          in the Cosmos DB SLA. P99 uses the nearest rank. Each writer writes counters to its own \
          keys, and every read is checked against the writes acknowledged before it; bounded reads \
-         allow a staleness of {bound}. All regions run on one machine and share its CPUs and \
-         disk; the delays in the table above are simulated.</p>"
+         allow a staleness of {bound}. {setup}</p>"
     );
 }
 

@@ -18,10 +18,11 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep_until, timeout_at},
 };
-use tonic::{Code, Request, Status, metadata::MetadataValue, transport::Channel};
+use tonic::{Code, Request, Status, metadata::MetadataValue};
 
 use super::{
     keys::{IdleKey, Keys},
+    member::Member,
     probe::{Op, Outcome, Probe, TIMEOUT},
 };
 use base::{
@@ -52,17 +53,17 @@ pub(crate) struct Plan {
 /// The members that a region's clients use. They stay with one until it fails, then move to the
 /// next.
 pub(crate) struct Endpoints {
-    members: Vec<Channel>,
+    members: Vec<Member>,
     /// Number of moves so far.
     moves: AtomicUsize,
 }
 
 impl Endpoints {
-    pub(crate) fn new(members: Vec<Channel>) -> Endpoints {
+    pub(crate) fn new(members: Vec<Member>) -> Endpoints {
         Endpoints { members, moves: AtomicUsize::new(0) }
     }
 
-    pub(crate) fn members(&self) -> &[Channel] {
+    pub(crate) fn members(&self) -> &[Member] {
         &self.members
     }
 
@@ -194,26 +195,30 @@ impl Prober {
         }
     }
 
-    async fn write(&self, member: Channel, idle: IdleKey) -> Result<Response, Status> {
+    async fn write(&self, member: Member, idle: IdleKey) -> Result<Response, Status> {
         let mut value = idle.counter.to_string().into_bytes();
         // Pad with spaces, which readers trim.
         value.resize(VALUE_BYTES, b' ');
         let key = Bytes::from(self.keys.name(idle.key));
-        let request = PutRequest { key, value: value.into(), ..PutRequest::default() };
-        let resp = KvClient::new(member).put(request).await?.into_inner();
+        let request = &PutRequest { key, value: value.into(), ..PutRequest::default() };
+        let put = |connection| async move { KvClient::new(connection).put(request.clone()).await };
+        let resp = member.call(put).await?;
         let revision = resp.header.map_or(0, |header| header.revision);
         Ok(Response { revision, counter: idle.counter })
     }
 
     async fn read(
         &self,
-        member: Channel,
+        member: Member,
         key: usize,
         level: Level,
         token: Option<i64>,
     ) -> Result<Response, Status> {
-        let request = self.read_request(self.keys.name(key), level, token);
-        let resp = KvClient::new(member).range(request).await?.into_inner();
+        let range = |connection| {
+            let request = self.read_request(self.keys.name(key), level, token);
+            async move { KvClient::new(connection).range(request).await }
+        };
+        let resp = member.call(range).await?;
         let revision = resp.header.map_or(0, |header| header.revision);
         let value = resp.kvs.first().map(|kv| kv.value.clone());
         let counter = value.map_or(Some(0), |value| counter(&value));
@@ -281,11 +286,7 @@ fn describe(status: &Status) -> String {
 
 /// Reads every key's final counter with strong reads from any region. A key that cannot be read
 /// within `limit` is `None`. These are the only requests that are retried.
-pub(crate) async fn read_all(
-    channels: &[Channel],
-    keys: &Keys,
-    limit: Duration,
-) -> Vec<Option<u64>> {
+pub(crate) async fn read_all(members: &[Member], keys: &Keys, limit: Duration) -> Vec<Option<u64>> {
     /// Delay between rounds of attempts.
     const PAUSE: Duration = Duration::from_millis(200);
     let deadline = Instant::now() + limit;
@@ -293,9 +294,9 @@ pub(crate) async fn read_all(
     let mut done = 0;
     while done < counters.len() && Instant::now() < deadline {
         let mut page = None;
-        for channel in channels {
+        for member in members {
             let attempt = deadline.min(Instant::now() + TIMEOUT);
-            page = timeout_at(attempt, read_page(channel, keys, done)).await.ok().flatten();
+            page = timeout_at(attempt, read_page(member, keys, done)).await.ok().flatten();
             if page.is_some() {
                 break;
             }
@@ -313,16 +314,17 @@ pub(crate) async fn read_all(
 }
 
 /// Reads one page of counters, starting at key `first`. A missing key is 0.
-async fn read_page(channel: &Channel, keys: &Keys, first: usize) -> Option<Vec<Option<u64>>> {
+async fn read_page(member: &Member, keys: &Keys, first: usize) -> Option<Vec<Option<u64>>> {
     /// Keeps responses far below the message size limit.
     const PAGE: usize = 500;
     let until = keys.count().min(first + PAGE);
-    let range = RangeRequest {
+    let range = &RangeRequest {
         key: keys.name(first).into(),
         range_end: keys.name(until).into(),
         ..RangeRequest::default()
     };
-    let resp = KvClient::new(channel.clone()).range(range).await.ok()?.into_inner();
+    let read = |connection| async move { KvClient::new(connection).range(range.clone()).await };
+    let resp = member.call(read).await.ok()?;
     let values: HashMap<&[u8], &[u8]> =
         resp.kvs.iter().map(|kv| (kv.key.as_ref(), kv.value.as_ref())).collect();
     let counter_of = |key: usize| match values.get(keys.name(key).as_bytes()) {
@@ -333,9 +335,9 @@ async fn read_page(channel: &Channel, keys: &Keys, first: usize) -> Option<Vec<O
 }
 
 /// Returns a member's version, or `None` if it does not respond.
-pub(crate) async fn version(member: &Channel) -> Option<String> {
-    let mut client = MaintenanceClient::new(member.clone());
+pub(crate) async fn version(member: &Member) -> Option<String> {
+    let status = |it| async move { MaintenanceClient::new(it).status(StatusRequest {}).await };
     let deadline = Instant::now() + TIMEOUT;
-    let resp = timeout_at(deadline, client.status(StatusRequest {})).await.ok()?.ok()?;
-    Some(resp.into_inner().version)
+    let resp = timeout_at(deadline, member.call(status)).await.ok()?.ok()?;
+    Some(resp.version)
 }

@@ -11,12 +11,12 @@ use tokio::{
     sync::watch,
     time::Instant,
 };
-use tonic::transport::Channel;
 
 use super::{
     check::Registers,
     journal,
     keys::Keys,
+    member::Member,
     prober::{self, Endpoints, Plan, Prober},
     run::{History, Region, Run},
     terminal,
@@ -29,10 +29,12 @@ use crate::{
 /// Time allowed for the final read of all keys, while the cluster recovers.
 const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Probes a cluster of `orrery up`.
 pub(super) async fn probe_all(
     output: &ClusterDir,
     state: &State,
     plan: Plan,
+    prefix: &str,
 ) -> anyhow::Result<History> {
     let current = bootstrap::refresh_priorities(output, state.clone()).await.plan;
     let regions = state.plan.serving_regions().into_iter();
@@ -42,10 +44,27 @@ pub(super) async fn probe_all(
     // Fail before the run if the journal is unreadable.
     journal::has_open_faults(output)?;
     let pools = connect_regions(output, state, &regions).await?;
+    let keys = Arc::new(Keys::unique(prefix, regions.len()));
+    let History { mut run, probes } = measure(regions, &pools, plan, &keys).await?;
+    run.server = server(state, &pools).await;
+    run.round_trips_ms = round_trips(state, &run.regions);
+    run.faults = journal::during(output, Duration::from_millis(run.began_unix_ms), run.seconds)?;
+    Ok(History { run, probes })
+}
+
+/// Probes each region's pool. The caller adds what it knows of the server, network and faults.
+///
+/// # Errors
+/// Fails if signals cannot be handled.
+pub(super) async fn measure(
+    regions: Vec<Region>,
+    pools: &[Arc<Endpoints>],
+    plan: Plan,
+    keys: &Arc<Keys>,
+) -> anyhow::Result<History> {
     let results = Arc::new(Mutex::new(Vec::new()));
     let start = Instant::now();
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let keys = Arc::new(Keys::new(&format!("{:x}", unix.as_millis()), regions.len()));
     let stop = watch::Sender::new(false);
     let mut probers = tokio::task::JoinSet::new();
     for (index, pool) in pools.iter().enumerate() {
@@ -73,19 +92,19 @@ pub(super) async fn probe_all(
     let seconds = elapsed.as_secs_f64();
     let mut probes = std::mem::take(&mut *results.lock().unwrap_or_else(PoisonError::into_inner));
     probes.sort_by_key(|probe| probe.due);
-    let channels: Vec<Channel> = pools.iter().flat_map(|pool| pool.members()).cloned().collect();
-    let last = prober::read_all(&channels, &keys, FINAL_READ_TIMEOUT).await;
+    let members: Vec<Member> = pools.iter().flat_map(|pool| pool.members()).cloned().collect();
+    let last = prober::read_all(&members, keys, FINAL_READ_TIMEOUT).await;
     let lost_at = Registers::new(&probes, keys.count()).lost(&last);
     let run = Run {
-        server: server(state, &channels).await,
+        server: String::new(),
         began_unix_ms: unix.as_millis() as u64,
         seconds,
-        round_trips_ms: round_trips(state, &regions),
+        round_trips_ms: Vec::new(),
         regions,
         acts: plan.ops,
         rate: plan.rate,
         max_staleness_ms: plan.max_staleness.as_millis() as u64,
-        faults: journal::during(output, unix, seconds)?,
+        faults: Vec::new(),
         lost: lost_at.len() as u64,
         lost_at,
         unread: last.iter().filter(|counter| counter.is_none()).count() as u64,
@@ -107,27 +126,27 @@ async fn connect_regions(
         let own = endpoints.iter().filter(|endpoint| endpoint.member_region == region.name);
         let own = own.count();
         let used = if own > 0 { &endpoints[..own] } else { &endpoints[..] };
-        let channels = used.iter().map(|endpoint| output.connect_lazily(&endpoint.url));
-        let channels: Vec<Channel> = channels.collect::<anyhow::Result<_>>()?;
-        for channel in &channels {
+        let members = used.iter().map(|it| Ok(Member::new(output.connect_lazily(&it.url)?, None)));
+        let members: Vec<Member> = members.collect::<anyhow::Result<_>>()?;
+        for member in &members {
             // Connect now, so that the first requests are not delayed. A member that is down may
             // return later.
-            any_up |= prober::version(channel).await.is_some();
+            any_up |= prober::version(member).await.is_some();
         }
-        pools.push(Arc::new(Endpoints::new(channels)));
+        pools.push(Arc::new(Endpoints::new(members)));
     }
     ensure!(any_up, "no member is responding; run orrery up to start them");
     Ok(pools)
 }
 
 /// Returns the server's name and version, such as "Orrery 0.1.0" or "etcd 3.7.3".
-async fn server(state: &State, channels: &[Channel]) -> String {
+async fn server(state: &State, pools: &[Arc<Endpoints>]) -> String {
     let Some(binary) = &state.plan.server else {
         return format!("Orrery {}", env!("CARGO_PKG_VERSION"));
     };
     let name = binary.file_name().unwrap_or_default().to_string_lossy();
-    for channel in channels {
-        if let Some(version) = prober::version(channel).await {
+    for member in pools.iter().flat_map(|pool| pool.members()) {
+        if let Some(version) = prober::version(member).await {
             return format!("{name} {version}");
         }
     }

@@ -48,6 +48,8 @@ pub(crate) struct Row {
     pub(crate) region: Option<String>,
     pub(crate) act: Op,
     pub(crate) tally: Tally,
+    /// The share of the requests that succeeded, if there were any.
+    pub(crate) success_percent: Option<f64>,
     /// Availability in percent, over minute and hour windows.
     pub(crate) availability_minutes: f64,
     pub(crate) availability_hours: f64,
@@ -157,6 +159,7 @@ fn row(region: Option<String>, act: Op, probes: &[&Probe], run: &Run) -> Row {
         region,
         act,
         tally,
+        success_percent: (tally.total() > 0).then(|| 100.0 * (1.0 - tally.error_rate())),
         availability_minutes: availability(&minutes),
         availability_hours: availability(&hours),
         failures_at_most: bound.map(|rate| rate * 100.0),

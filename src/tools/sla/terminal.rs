@@ -72,6 +72,7 @@ pub(super) fn table(summary: &Summary) -> String {
             page::latency(row.p50),
             page::latency(row.p99),
             page::latency(row.max),
+            row.success_percent.map_or("–".to_owned(), page::percent),
         ]
     });
     let columns = [
@@ -84,6 +85,7 @@ pub(super) fn table(summary: &Summary) -> String {
         Column::right("P50"),
         Column::right("P99"),
         Column::right("MAX"),
+        Column::right("SUCCEEDED"),
     ];
     let mut text = table::table(columns, rows) + "\n" + &objectives(summary);
     if !summary.gaps.is_empty() {
