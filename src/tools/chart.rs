@@ -6,6 +6,7 @@ mod certificates;
 mod check;
 mod installed;
 mod plan;
+mod removed;
 mod settings;
 mod setup;
 
@@ -44,6 +45,16 @@ enum Job {
         /// The wanted members, separated by commas.
         names: String,
     },
+    /// Fail if the new list drops a member that has not been removed from the cluster.
+    CheckRemoved {
+        /// The installed --members-file.
+        previous: PathBuf,
+        /// The listed members, separated by commas.
+        #[arg(value_delimiter = ',')]
+        names: Vec<String>,
+        #[command(flatten)]
+        connection: Box<Connection>,
+    },
     /// Create the user root if necessary, and enable authentication.
     EnableAuth(Box<Connection>),
 }
@@ -63,12 +74,18 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
             let result = runtime()?.block_on(setup::run(&api, &plan));
             failure::finish(result.map_err(|error| failure::failed(format!("{error:#}"))))
         }
-        Job::Shrink { previous, .. } if !previous.try_exists()? => {
+        Job::Shrink { previous, .. } | Job::CheckRemoved { previous, .. }
+            if !previous.try_exists()? =>
+        {
             Ok(base::tool::print("The release is not installed yet.\n"))
         }
         Job::Shrink { previous, names } => {
             let args = ["members", "set", &names, "--if-needed", "--timeout=2m", "--previous"];
             crate::members::run(args.into_iter().map(Into::into).chain([previous.into()]).collect())
+        }
+        Job::CheckRemoved { previous, names, connection } => {
+            let check = removed::check(&connection, &previous, &names);
+            failure::finish(runtime()?.block_on(connection.with_timeout(check)))
         }
         Job::EnableAuth(connection) => {
             failure::finish(runtime()?.block_on(connection.with_timeout(auth::enable(&connection))))

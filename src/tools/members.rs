@@ -101,10 +101,10 @@ impl Arguments {
         let (req, is_optional) = match &self.command {
             Command::Clear => (SetMembersRequest::default(), false),
             Command::Set(Set { names, dry_run, if_needed, previous }) => {
-                let keeps_all =
-                    previous.as_deref().map(|path| keeps_all(path, names)).transpose()?;
+                let dropped = previous.as_deref().map(|path| dropped(path, names)).transpose()?;
+                let keeps_all = dropped.is_some_and(|dropped| dropped.is_empty());
                 let (names, if_needed, dry_run) = (names.clone(), *if_needed, *dry_run);
-                (SetMembersRequest { names, if_needed, dry_run }, keeps_all == Some(true))
+                (SetMembersRequest { names, if_needed, dry_run }, keeps_all)
             }
         };
         let (deadline, mut removed) = (Instant::now() + self.timeout, Vec::new());
@@ -208,10 +208,10 @@ impl Arguments {
     }
 }
 
-/// Returns whether `names` has every member of the `--members-file` at `path`.
-fn keeps_all(path: &Path, names: &[String]) -> Result<bool, Failure> {
+/// Returns the members of the `--members-file` at `path` that `names` lacks.
+pub(crate) fn dropped(path: &Path, names: &[String]) -> Result<Vec<String>, Failure> {
     let text = small_file::read_text(path);
     let text = text.map_err(|error| failed(format!("--previous {}: {error}", path.display())))?;
-    let mut listed = small_file::words(&text).map(|word| word.split('=').next().unwrap_or(word));
-    Ok(listed.all(|name| names.iter().any(|wanted| wanted == name)))
+    let listed = small_file::words(&text).map(|word| word.split('=').next().unwrap_or(word));
+    Ok(listed.map(str::to_owned).filter(|name| !names.contains(name)).collect())
 }

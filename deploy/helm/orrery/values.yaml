@@ -61,6 +61,14 @@ zones:
   # Kubernetes copies this label from the node with the feature gate PodTopologyLabelsAdmission.
   podLabel: topology.kubernetes.io/zone
 
+# One cluster of several releases, each in its own region or Kubernetes cluster.
+multiCluster:
+  # The same list in every release, including this one: {name: FULLNAME, domain: DOMAIN, replicas: COUNT}.
+  # Every member must reach each pod at POD.DOMAIN, on ports 2379 and 2380.
+  releases: []
+  # For the headless Service, for example to have external-dns publish these names.
+  serviceAnnotations: {}
+
 persistence:
   # To raise it later, see "Expand the volumes" in the manual.
   size: 8Gi

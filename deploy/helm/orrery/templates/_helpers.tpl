@@ -43,7 +43,17 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | 
 
 {{/* The DNS domain of the members' pods. */}}
 {{- define "orrery.domain" -}}
-{{- include "orrery.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain -}}
+{{- $name := include "orrery.name" . -}}
+{{- $domain := printf "%s-headless.%s.svc.%s" $name .Release.Namespace .Values.clusterDomain -}}
+{{- range (.Values.multiCluster).releases }}{{ if eq .name $name }}{{ $domain = .domain }}{{ end }}{{ end -}}
+{{- $domain -}}
+{{- end -}}
+
+{{/* The common names of the peer certificates, separated by commas. */}}
+{{- define "orrery.peerNames" -}}
+{{- $names := list (print (include "orrery.name" .) "-peer") -}}
+{{- range (.Values.multiCluster).releases }}{{ $names = append $names (print .name "-peer") }}{{ end -}}
+{{- .Values.tls.peerCommonNames | default (uniq $names) | join "," -}}
 {{- end -}}
 
 {{/* The DNS name of the client service. */}}

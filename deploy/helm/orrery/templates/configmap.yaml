@@ -14,7 +14,14 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
 data:
-  {{- if .Values.replicas }}
+  {{- if (.Values.multiCluster).releases }}
+  members: |
+    {{- range $release := .Values.multiCluster.releases }}
+    {{- range until (int .replicas) }}
+    {{ $release.name }}-{{ . }}=https://{{ $release.name }}-{{ . }}.{{ $release.domain }}:2380
+    {{- end }}
+    {{- end }}
+  {{- else if .Values.replicas }}
   members: |
     {{- range splitList "," (include "orrery.members" .) }}
     {{ . }}={{ include "orrery.scheme" $ }}://{{ . }}.{{ include "orrery.domain" $ }}:2380

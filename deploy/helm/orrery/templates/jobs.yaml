@@ -1,7 +1,14 @@
 {{- if .Values.replicas }}
 {{- $members := include "orrery.members" . }}
 {{- $steps := list }}
-{{- if .Values.membershipJobs.enabled }}
+{{- if and .Values.membershipJobs.enabled (.Values.multiCluster).releases }}
+{{- $listed := list }}
+{{- range $release := .Values.multiCluster.releases }}
+{{- range until (int .replicas) }}{{ $listed = append $listed (print $release.name "-" .) }}{{ end }}
+{{- end }}
+# Fails the upgrade if it drops a member that the cluster still has.
+{{ include "orrery.hookJob" (dict "root" . "purpose" "shrink" "weight" 0 "steps" (list (list "orrery" "chart-job" "check-removed" "--command-timeout=1m" "/config/members" (join "," $listed)))) }}
+{{- else if .Values.membershipJobs.enabled }}
 {{- $steps = append $steps (list "orrery" "members" "set" "--if-needed" $members "--timeout=1h") }}
 # Removes members before their pods stop. If that fails, so does the upgrade. The ConfigMap still has the
 # previous list, so an upgrade that does not shrink the cluster goes ahead without a quorum.

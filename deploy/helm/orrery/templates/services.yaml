@@ -17,6 +17,9 @@ metadata:
   name: {{ include "orrery.name" . }}-headless
   namespace: {{ .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
+  {{- with (.Values.multiCluster).serviceAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
   clusterIP: None
   # Members must find each other in order to become ready.

@@ -74,7 +74,7 @@ spec:
             - --peer-trusted-ca-file=/tls/peer/ca.crt
             - --peer-client-cert-auth=true
             # The addresses of pods change, so peers are identified by their common name.
-            - {{ .Values.tls.peerCommonNames | default (list (print $name "-peer")) | join "," | print "--peer-cert-allowed-cn=" | toYaml }}
+            - {{ include "orrery.peerNames" . | print "--peer-cert-allowed-cn=" | toYaml }}
             - --peer-skip-client-san-verification=true
             {{- else }}
             - --join-token-file=/join/token

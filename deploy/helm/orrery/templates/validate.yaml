@@ -43,3 +43,26 @@
 {{- fail "tls.serverSecret, tls.peerSecret and tls.clientSecret must differ, unless tls.source=existing" }}
 {{- end }}
 {{- end }}
+{{- with (.Values.multiCluster).releases }}
+{{- $name := include "orrery.name" $ }}
+{{- $replicas := dict }}
+{{- range . }}
+{{- if hasKey $replicas .name }}{{ fail (printf "multiCluster.releases lists %s twice" .name) }}{{ end }}
+{{- $_ := set $replicas .name (int .replicas) }}
+{{- end }}
+{{- if not (hasKey $replicas $name) }}
+{{- fail (printf "multiCluster.releases must list this release, whose name is %s" $name) }}
+{{- end }}
+{{- if not (has (int $.Values.replicas) (list 0 (get $replicas $name))) }}
+{{- fail (printf "replicas must be %d, as in multiCluster.releases, or 0" (get $replicas $name)) }}
+{{- end }}
+{{- if not ($.Values.zones).region }}
+{{- fail "multiCluster needs zones.region" }}
+{{- end }}
+{{- if not (and $tls.enabled (or (eq $tls.source "existing") (and $tls.issuerRef $tls.peerIssuerRef))) }}
+{{- fail "multiCluster needs TLS with common CAs: tls.source=existing, or tls.issuerRef and tls.peerIssuerRef" }}
+{{- end }}
+{{- if or $.Values.backup.existingClaim (and $.Values.backup.url (not $.Values.backup.keySecret)) }}
+{{- fail "with multiCluster, a backup needs the same backup.url and the same key in backup.keySecret in every release" }}
+{{- end }}
+{{- end }}
