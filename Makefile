@@ -39,9 +39,9 @@ comma := ,
 split = $(subst $(comma), ,$(1))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup prepare optimised run-build build quick run cluster compose deb deb-test systemd-test test test-fast test-long rust-tests rust-tests-long
+.PHONY: help setup prepare optimised run-build build quick run cluster demo compose deb deb-test systemd-test test test-fast test-long rust-tests rust-tests-long
 .PHONY: release release-test arm64-test reproducible-test
-.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap
+.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap simulate-read-modes
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -136,6 +136,9 @@ cluster: run-build ## start three members on loopback; Ctrl-C stops them
 	done; \
 	wait
 
+demo: $(if $(ORRERY_BIN),,run-build) peers ## compare three regions of Orrery and of etcd under the same faults (5 minutes)
+	deploy/demo.sh '$(or $(ORRERY_BIN),$(RUN_BIN))' $(PEERS)/etcd deploy/out/demo
+
 compose: ## start three members with mutual TLS in containers
 	docker compose -f deploy/compose.yml up --build
 
@@ -226,14 +229,18 @@ OPTIMISED := $(foreach crate,orrery $(addprefix orrery-,base raft-log storage st
 
 # Deterministic simulation of three members with faults, from many seeds (SEEDS=2000) or one (SEED=7).
 # WITNESS=1 makes one member a witness; with JOIN=1, one loses its disk and rejoins; with GRAY=1, one is degraded
-# for the whole run, and liveness is checked.
+# for the whole run, and liveness is checked. MODE=leader-lease or commit-wait selects a read mode.
 # `--workspace` selects the dependency features of `make test`, so the dependencies are not built again.
 simulate: setup
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),2000)' \
-	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture $(if $(WITNESS),with_witness,$(if $(JOIN),with_rejoin,$(if $(GRAY),with_gray_failure,three_members)))
+	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture $(if $(WITNESS),with_witness,$(if $(JOIN),with_rejoin,$(if $(GRAY),with_gray_failure,$(if $(MODE),with_$(subst -,_,$(MODE)),three_members))))
 
 simulate-witness:
 	@$(MAKE) --no-print-directory simulate WITNESS=1
+
+simulate-read-modes:
+	@$(MAKE) --no-print-directory simulate MODE=leader-lease
+	@$(MAKE) --no-print-directory simulate MODE=commit-wait
 
 simulate-gray:
 	@$(MAKE) --no-print-directory simulate GRAY=1 SEEDS=$(or $(SEEDS),300)

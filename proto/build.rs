@@ -36,6 +36,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "orrery/encryption.proto",
             "orrery/health.proto",
             "orrery/peer.proto",
+            "orrery/read_mode.proto",
             "orrery/region.proto",
             "orrery/standby.proto",
             "orrery/throughput.proto",

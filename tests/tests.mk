@@ -182,7 +182,7 @@ jepsen-build: setup
 jepsen-probe: jepsen-build
 	$(JEPSEN) probe
 
-# 13 short runs, and detection of every deliberate bug (root; SEED=1, SAMPLE=1).
+# 21 short runs, and detection of every deliberate bug (root; SEED=1, SAMPLE=1).
 jepsen-smoke: jepsen-build
 	$(JEPSEN) smoke $(if $(SEED),--seed $(SEED)) $(if $(SAMPLE),--sample)
 

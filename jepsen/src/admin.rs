@@ -9,6 +9,10 @@ use base::proto::etcdserverpb::{
     StatusRequest, StatusResponse, cluster_client::ClusterClient, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
 };
+use base::proto::{
+    care::{CareStatusRequest, care_client::CareClient},
+    read_mode::{ReadMode, ReadModeSet},
+};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -90,6 +94,26 @@ pub async fn snapshot(member: MemberIndex) -> Result<u64> {
         anyhow::Ok(bytes)
     };
     timeout(TIMEOUT, read).await.context("timed out")?
+}
+
+/// Sets the read mode, and waits until all `count` members use it.
+///
+/// # Errors
+/// Fails if they do not, since the run would then test only the read index.
+pub async fn set_read_mode(via: MemberIndex, mode: ReadMode, count: usize) -> Result<()> {
+    let mut client = CareClient::new(operator(via));
+    let set = async {
+        client.set_read_mode(ReadModeSet { mode: mode.into() }).await?;
+        loop {
+            let members = client.status(CareStatusRequest::default()).await?.into_inner().members;
+            let reads = members.into_iter().filter_map(|member| member.reads);
+            if reads.filter(|r| r.mode() == mode && r.fallback.is_empty()).count() == count {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(TIMEOUT, set).await.context("timed out")?
 }
 
 /// Transfers leadership.

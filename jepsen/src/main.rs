@@ -110,6 +110,9 @@ struct RunArgs {
     /// Enable mutual TLS and password authentication.
     #[arg(long)]
     secure: bool,
+    /// Serve linearizable reads by leader-lease or commit-wait.
+    #[arg(long)]
+    read_mode: Option<base::proto::read_mode::ReadMode>,
     /// Output directory for the history, logs and report.
     #[arg(long, default_value = "jepsen-run")]
     out: PathBuf,
@@ -205,6 +208,7 @@ fn run_one(args: &RunArgs, work_dir: &Path) -> Result<ExitCode> {
         no_fsync: args.without_syncing,
         clock_shim: shim(),
         secure: args.secure,
+        read_mode: args.read_mode,
         began_at: testkit::tool::run("date", &["--iso-8601=seconds"])?.trim().to_owned(),
     };
     print(&format!("{} under {}, seed {seed}", plan.workload.name(), plan.nemesis.name()));

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use base::proto::etcdserverpb::WatchCreateRequest;
+use base::proto::{etcdserverpb::WatchCreateRequest, read_mode::ReadMode};
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::{
     sync::watch,
@@ -71,6 +71,8 @@ pub struct Plan {
     pub clock_shim: Option<PathBuf>,
     /// Enables mutual TLS and authentication.
     pub secure: bool,
+    /// `None` keeps the default.
+    pub read_mode: Option<ReadMode>,
     /// Start time in RFC 3339 format.
     pub began_at: String,
 }
@@ -90,6 +92,10 @@ pub async fn run(plan: &Plan, dir: &Path) -> Result<History> {
         server.flags.extend(access::enable_tls(dir)?);
         server.version.push_str(", with TLS and auth");
     }
+    if let Some(mode) = plan.read_mode {
+        server.flags.push("--clock-error-bound=1ms".to_owned());
+        server.version += &format!(", with {}", mode.name());
+    }
     let version = server.version.clone();
     let mut cluster = Cluster::new(world, server, plan.members, plan.clock_shim.clone());
     cluster.no_fsync = plan.no_fsync;
@@ -100,6 +106,9 @@ pub async fn run(plan: &Plan, dir: &Path) -> Result<History> {
         cluster.wait_ready(i, START_DEADLINE).await.context("failed to start cluster")?;
     }
     let leader = admin::wait_for_leader(&cluster.all(), START_DEADLINE).await?;
+    if let Some(mode) = plan.read_mode {
+        admin::set_read_mode(leader, mode, plan.members).await.context("setting the read mode")?;
+    }
     if plan.secure {
         access::enable_authentication(leader).await.context("failed to enable auth")?;
     }

@@ -1,6 +1,8 @@
 //! The smoke suite: runs that must pass, and positive controls (injected bugs) that must be
 //! detected to show that the harness works.
 
+use base::proto::read_mode::ReadMode::{self, CommitWait, LeaderLease};
+
 use crate::{nemesis::Nemesis, workload::Workload};
 
 /// One run of the smoke suite.
@@ -11,10 +13,12 @@ pub struct Smoke {
     pub seconds: u64,
     /// Enables mutual TLS and authentication.
     pub secure: bool,
+    /// `None` keeps the default.
+    pub read_mode: Option<ReadMode>,
 }
 
 /// Covers the workloads and fault kinds, with the broadest runs last.
-pub const RUNS: [Smoke; 13] = [
+pub const RUNS: [Smoke; 21] = [
     smoke(Workload::Register, Nemesis::PartitionLeader, 15),
     smoke(Workload::Register, Nemesis::Rough, 15),
     smoke(Workload::Append, Nemesis::Kill, 15).secure(),
@@ -26,6 +30,14 @@ pub const RUNS: [Smoke; 13] = [
     smoke(Workload::Election, Nemesis::Kill, 12),
     smoke(Workload::Lease, Nemesis::DiskHung, 32),
     smoke(Workload::Mix, Nemesis::PartitionLink, 20),
+    smoke(Workload::Register, Nemesis::Clock, 15).with(LeaderLease),
+    smoke(Workload::Register, Nemesis::Pause, 15).with(LeaderLease),
+    smoke(Workload::Register, Nemesis::PartitionLeader, 15).with(LeaderLease),
+    smoke(Workload::Mix, Nemesis::All, 20).with(LeaderLease),
+    smoke(Workload::Register, Nemesis::Clock, 15).with(CommitWait),
+    smoke(Workload::Register, Nemesis::Pause, 15).with(CommitWait),
+    smoke(Workload::Register, Nemesis::PartitionLeader, 15).with(CommitWait),
+    smoke(Workload::Mix, Nemesis::All, 20).with(CommitWait),
     smoke(Workload::Mix, Nemesis::Membership, 15).secure(),
     smoke(Workload::Mix, Nemesis::All, 20),
 ];
@@ -74,7 +86,7 @@ pub enum Bug {
     Clients,
 }
 
-pub const CONTROLS: [Control; 14] = [
+pub const CONTROLS: [Control; 16] = [
     Control {
         name: "fsync is a no-op",
         bug: Bug::NoFsync,
@@ -141,6 +153,17 @@ pub const CONTROLS: [Control; 14] = [
         smoke: smoke(Workload::Lease, Nemesis::DiskHung, 32),
     },
     Control {
+        name: "votes do not wait for the leader lease",
+        // On one host, the lease would otherwise end before the leader is suspected.
+        bug: Bug::Failpoint("lease-wait-skipped=return;leader-suspected-early=return"),
+        smoke: smoke(Workload::Register, Nemesis::PartitionLeader, 20).with(LeaderLease),
+    },
+    Control {
+        name: "apply does not wait for closed timestamps",
+        bug: Bug::Failpoint("commit-wait-skipped=return"),
+        smoke: smoke(Workload::Register, Nemesis::PartitionFollower, 15).with(CommitWait),
+    },
+    Control {
         name: "clients use a lock without fencing",
         bug: Bug::Clients,
         smoke: smoke(Workload::LockUnfenced, Nemesis::Pause, 12),
@@ -151,10 +174,21 @@ pub const CONTROLS: [Control; 14] = [
 pub const CONTROL_SEEDS: u64 = 4;
 
 const fn smoke(workload: Workload, nemesis: Nemesis, seconds: u64) -> Smoke {
-    Smoke { workload, nemesis, seconds, secure: false }
+    Smoke { workload, nemesis, seconds, secure: false, read_mode: None }
 }
 
 impl Smoke {
+    /// Returns the further flags of `jepsen run`.
+    #[must_use]
+    pub fn flags(&self) -> Vec<String> {
+        let mode = self.read_mode.map(|mode| format!("--read-mode={}", mode.name()));
+        self.secure.then(|| "--secure".to_owned()).into_iter().chain(mode).collect()
+    }
+
+    const fn with(self, mode: ReadMode) -> Smoke {
+        Smoke { read_mode: Some(mode), ..self }
+    }
+
     const fn secure(self) -> Smoke {
         Smoke { secure: true, ..self }
     }

@@ -50,8 +50,7 @@ pub fn smoke(paths: &Paths, scope: Scope, seed: u64, print: &dyn Fn(&str)) -> Re
         // The last run uses a fresh seed, which is printed.
         let seed = if i + 1 == runs.len() { seed } else { i as u64 + 1 };
         let plan = smoke_plan(test, seed);
-        let secure = test.secure.then(|| "--secure".to_owned());
-        let (code, out) = run(&plan, &paths.runs, secure.as_slice())?;
+        let (code, out) = run(&plan, &paths.runs, &test.flags())?;
         print_verdict(&plan, code, &out, print);
         worst = worst.max(code.unwrap_or(3));
     }
@@ -84,7 +83,7 @@ fn smoke_plan(test: &Smoke, seed: u64) -> Plan {
 }
 
 fn is_detected(control: &Control, paths: &Paths, print: &dyn Fn(&str)) -> Result<bool> {
-    let mut extra = Vec::new();
+    let mut extra = control.smoke.flags();
     match control.bug {
         Bug::Clients => {}
         Bug::NoFsync => extra.push("--without-syncing".to_owned()),

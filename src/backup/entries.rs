@@ -23,9 +23,12 @@ pub fn timestamp() -> Operation {
     Operation::LeaseCheckpoint(Default::default())
 }
 
-/// Returns whether `entry` holds a [`timestamp`].
+/// Returns whether `entry` holds a [`timestamp`], or another command that only records a time.
 pub(super) fn is_timestamp(entry: &Entry) -> bool {
-    let is_match = |command: Command| command.operation == Some(timestamp());
+    let is_match = |command: Command| {
+        command.operation == Some(timestamp())
+            || matches!(command.operation, Some(Operation::ClosedTimestamp(_)))
+    };
     entry.kind == EntryKind::Command && Command::decode(entry.payload.clone()).is_ok_and(is_match)
 }
 

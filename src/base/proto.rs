@@ -11,6 +11,7 @@ mod etcd_error;
 mod failure_cause;
 pub mod mark;
 mod migration;
+mod read_mode_name;
 mod role;
 mod shared_event;
 
@@ -158,6 +159,13 @@ pub mod capacity {
     pub use super::command::{
         Capacity, CapacitySet, CompactionRetention, MemberCapacity, SetCapacityRequest,
         SetCapacityResponse,
+    };
+}
+
+/// The messages of the read modes, re-exported from the `orrery` package.
+pub mod read_mode {
+    pub use super::command::{
+        ClosedTimestamp, ClosedTimestampHeader, ReadMode, ReadModeSet, ReadModeStatus,
     };
 }
 

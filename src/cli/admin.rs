@@ -1,19 +1,29 @@
-//! The commands for backups, capacity, key history, auditing, encryption and upgrades.
+//! The commands for backups, cluster settings, key history, auditing, encryption and upgrades.
 
 use std::{ffi::OsString, io::IsTerminal, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{audit, backup, capacity, encryption, history, upgrade};
+use super::{audit, backup, capacity, encryption, history, read_mode, upgrade};
 use base::tool::{
     self, Invocation,
     client::interrupted,
     failure::{self, Failure, failed},
 };
 
-pub(super) const COMMANDS: [&str; 9] =
-    ["backup", "capacity", "history", "blame", "diff", "undo", "audit", "encryption", "upgrade"];
+pub(super) const COMMANDS: [&str; 10] = [
+    "backup",
+    "capacity",
+    "read-mode",
+    "history",
+    "blame",
+    "diff",
+    "undo",
+    "audit",
+    "encryption",
+    "upgrade",
+];
 
 #[derive(Debug, Parser)]
 #[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
@@ -24,6 +34,9 @@ pub(super) enum Command {
     /// Show or change the space quota and the compaction retention, without a restart.
     #[command(subcommand, disable_help_subcommand = true)]
     Capacity(capacity::Command),
+    /// Show or change how linearizable reads are served, without a restart.
+    #[command(subcommand, disable_help_subcommand = true)]
+    ReadMode(read_mode::Command),
     /// Show the change history of a key.
     History(history::Arguments),
     /// Show who changed keys last, when and from where. Needs `orrery audit enable`.
@@ -104,6 +117,7 @@ impl Command {
             Command::Backup(BackupCommand::Restore(cmd)) => Box::pin(cmd.run()).await,
             Command::Backup(BackupCommand::Verify(cmd)) => Box::pin(cmd.run()).await,
             Command::Capacity(cmd) => Box::pin(cmd.run()).await,
+            Command::ReadMode(cmd) => Box::pin(cmd.run()).await,
             Command::History(cmd) => Box::pin(cmd.run()).await,
             Command::Blame(cmd) => Box::pin(cmd.run()).await,
             Command::Audit(cmd) => Box::pin(cmd.run()).await,

@@ -12,6 +12,7 @@ mod history;
 mod new_member;
 mod point_in_time;
 mod progress;
+mod read_mode;
 mod scratch;
 mod serve;
 mod session;

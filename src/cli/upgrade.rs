@@ -210,6 +210,7 @@ impl UpgradeCheck {
                 (Format::WANTED_MEMBERS, "`orrery members set`"),
                 (Format::AUDIT, "`orrery audit enable`"),
                 (Format::CAPACITY, "`orrery capacity set`"),
+                (Format::READ_MODES, "`orrery read-mode set`"),
             ];
             let newer = causes.iter().filter(|(format, _)| oldest < *format);
             let cause = newer.map(|(_, cause)| *cause).collect::<Vec<_>>().join(" or\n  ");

@@ -29,7 +29,7 @@ const CLUSTER_TABLES: [Table; 4] =
     [Table::Members, Table::RemovedMembers, Table::MemberLabels, Table::Connections];
 
 /// Meta keys that belong to the old cluster: its cluster-wide settings and standby state.
-const CLUSTER_META_KEYS: [MetaKey; 8] = [
+const CLUSTER_META_KEYS: [MetaKey; 9] = [
     MetaKey::ClusterVersion,
     MetaKey::Downgrade,
     MetaKey::RegionPolicy,
@@ -38,6 +38,7 @@ const CLUSTER_META_KEYS: [MetaKey; 8] = [
     MetaKey::FormerClusters,
     MetaKey::Standby,
     MetaKey::WantedMembers,
+    MetaKey::ReadMode,
 ];
 
 /// Amount to add to the revision, so that clients never see it decrease. All earlier revisions are

@@ -6,6 +6,7 @@ mod capacity;
 mod encryption;
 mod growth;
 mod overview;
+mod read_mode;
 mod report;
 mod timeline;
 
@@ -242,6 +243,7 @@ impl Admin {
             owner: history::owner(&snapshot).ok(),
             standby_prefix: standby.map(|standby| standby.prefix),
             capacity: self.capacity(),
+            reads: Some(self.read_mode()),
             stalled: dependency::stalled(),
         }
     }

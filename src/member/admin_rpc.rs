@@ -97,6 +97,24 @@ impl AdminContext {
         members.ids().filter(|id| supporting.iter().all(|status| status.id != id.0)).collect()
     }
 
+    /// Checks that every member can confirm the first change of `setting`, which needs `format`.
+    ///
+    /// # Errors
+    /// Names a member that cannot.
+    pub(super) async fn check_support(
+        &self,
+        members: &Members,
+        format: Format,
+        setting: &str,
+    ) -> Result<(), Error> {
+        let Some(&id) = self.members_without(members, format).await.first() else { return Ok(()) };
+        Err(Error::Refused(format!(
+            "{} is unreachable or runs an earlier release, and every member must confirm the \
+             first change of {setting}; start, upgrade or remove it",
+            members.name(id)
+        )))
+    }
+
     /// Like `status`, and also returns the names of the members that do not respond at all.
     pub(super) async fn poll_status(&self) -> (Vec<MemberCare>, Vec<String>) {
         let responses = self.broadcast(Query::Status(Default::default()), RPC_TIMEOUT).await;

@@ -12,7 +12,7 @@ use base::{
     types::Identity,
 };
 use node::auth;
-use raft::{Formats, Workers};
+use raft::{Clocks, Formats, Workers};
 use settings::Settings;
 use store::membership::Labels;
 
@@ -45,6 +45,8 @@ pub struct Options {
     /// `None` keeps the state in memory, for tests.
     pub state_dir: Option<PathBuf>,
     pub workers: Workers,
+    /// The clocks of the read modes.
+    pub clocks: Arc<dyn Clocks>,
     /// The network used to reach peers.
     pub network: Arc<dyn Network>,
     pub peer_tls: Option<Tls>,

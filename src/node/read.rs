@@ -2,7 +2,7 @@
 //!
 //! Reads never enter the Raft log. A linearizable read fetches a read index from the leader and
 //! waits until this member has applied it. A bounded read does so only if the local state is not
-//! already known to meet its bound.
+//! already known to meet its bound. With commit wait, the index is normally known locally.
 //!
 //! A read index costs the leader a quorum confirmation, so [`ReadIndexBatcher`] serves all queued
 //! reads with one request, called a round. A round starts immediately if none is in flight, and
@@ -135,6 +135,7 @@ impl Reader {
     pub async fn view_unless_stalled(&self) -> Result<View, Error> {
         let deadline = Instant::now() + self.raft.plus_failover(self.timeout);
         let index = self.read_index(deadline).await?;
+        self.raft.wait_until_visible(index).await;
         self.raft.applied().wait_unless_stalled(index).await.map_err(|_| Error::Stopped)?;
         Ok(View::new(self.storage.snapshot())?)
     }
@@ -283,8 +284,24 @@ impl Reader {
         }
     }
 
-    /// Fetches a read index, retrying until `deadline`. Reads are always safe to retry.
+    /// Returns a read index. With commit wait, the leader is asked only if a closed timestamp is
+    /// late, and the first answer counts.
     async fn read_index(&self, deadline: Instant) -> Result<u64, Error> {
+        let arrived = Instant::now();
+        let mut fetched = pin!(self.fetch_read_index(deadline));
+        let Some(local) = self.raft.local_read_index() else { return fetched.await };
+        tokio::select! {
+            biased;
+            index = local => {
+                self.tracker.end(arrived, Some(index), self.raft.applied().index());
+                Ok(index)
+            }
+            index = &mut fetched => index,
+        }
+    }
+
+    /// Fetches a read index, retrying until `deadline`. Reads are always safe to retry.
+    async fn fetch_read_index(&self, deadline: Instant) -> Result<u64, Error> {
         let mut retry = LeaderRetry::until(deadline, &self.raft);
         loop {
             let (tx, rx) = oneshot::channel();

@@ -177,6 +177,7 @@ pub fn for_peer_request(request: &mut Request) -> Vec<Span> {
         | Request::Timing(_)
         | Request::Liveness(_)
         | Request::Suspicion(_)
+        | Request::ClockProbe(_)
         | Request::Health(_) => Vec::new(),
     }
 }

@@ -59,7 +59,7 @@ impl RaftService {
         self.raft.history().check_candidate(request.vote, request.last)?;
         let raft = self.raft.acquire().await;
         // The wire format does not name the leader that authorized a transfer, so any transfer
-        // overrides the leader lease. That is safe because no read depends on the lease.
+        // overrides openraft's leader lease. That is safe because no read depends on that lease.
         let leadership_transfer_from = match request.leadership_transfer {
             true => Some(raft.with_raft_state(|state| *state.vote_ref()).await.map_err(failed)?),
             false => None,
@@ -76,6 +76,9 @@ impl RaftService {
         let reply = result.map_err(failed)?;
         if !reply.vote_granted {
             self.raft.record_rejected_vote(request.last);
+        } else if !request.pre_vote {
+            drop(raft);
+            self.raft.0.reads.outlast_promise().await;
         }
         Ok(message::VoteReply {
             vote: vote_from_open(&reply.vote),
@@ -146,6 +149,7 @@ impl RaftService {
         request: message::TransferRequest,
     ) -> Result<TransferReply, RemoteError> {
         self.raft.record_transferred_term(request.from.term);
+        self.raft.0.reads.release(request.from);
         let last = request.last.map(log_id_to_open);
         let req = TransferLeaderRequest::new(vote_to_open(request.from), request.to.0, last);
         let result = self.raft.acquire().await.handle_transfer_leader(req).await;

@@ -18,6 +18,7 @@ mod history_check;
 mod incoming;
 mod leadership;
 mod liveness;
+mod local_reads;
 mod log_store;
 pub mod message;
 mod metrics;
@@ -58,6 +59,7 @@ pub use applied::ApplyProgress;
 pub use apply::decode_entry;
 pub use apply::{ApplyEvent, ApplyListener, EntryType, Outcome, ProposalId};
 pub use clock::WallClock;
+pub use clocks::{Clocks, Micros, SystemClocks};
 pub use divergence::Divergence;
 pub use divergence::{is_restored, needs_log};
 pub use force_new_cluster::{FORCED_ENTRIES, ForceResult, force_new_cluster};
@@ -66,6 +68,7 @@ pub use frame::PAYLOAD_BYTES_MAX;
 pub use handler::RaftHandler;
 pub use incoming::RaftService;
 pub use leadership::Leadership;
+pub use local_reads::LocalReads;
 pub use progress::{LinkProgress, Progress};
 pub use proposal::ProposeError;
 pub use read_index::{ReadError, VoteReport};
@@ -115,6 +118,7 @@ struct Inner {
     log: raft_log::LogReader,
     retention: log_store::BackupRetentionPoint,
     clock: WallClock,
+    reads: Arc<LocalReads>,
 }
 
 /// Maximum lag, in entries, at which a learner may become a voter without noticeably delaying

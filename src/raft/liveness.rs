@@ -1,7 +1,7 @@
 //! Liveness messages, which make failure detection independent of distance.
 //!
 //! openraft has one heartbeat in flight per follower, so their interval is at least a round trip.
-//! Liveness messages overlap. A leader whose voters are all near sends none.
+//! Liveness messages overlap. A leader whose voters are all near sends them only to renew a lease.
 
 use std::time::Duration;
 
@@ -9,12 +9,15 @@ use futures::{StreamExt, stream::FuturesUnordered};
 
 use crate::Raft;
 use base::{
-    proto::peer::{Liveness, LivenessReply, request::Request},
+    proto::{
+        peer::{Liveness, LivenessReply, reply::Reply, request::Request},
+        read_mode::ReadMode,
+    },
     types::{MemberId, Vote},
 };
 
 /// Interval between messages. Part of the peer protocol.
-pub(crate) const INTERVAL: Duration = Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(50);
 
 /// The round-trip time from which a voter counts as being in another region.
 const DISTANT: Duration = Duration::from_millis(10);
@@ -23,18 +26,11 @@ impl Raft {
     /// Sends liveness messages in the terms that need them, until Raft stops.
     pub(crate) async fn run_liveness(self) {
         let mut leadership = self.leadership();
-        let mut needed_in = None;
+        let mut distant_in = None;
         // Like heartbeats, they are withheld while this member has no quorum.
         while let Ok(state) = leadership.wait_for(|state| state.leader == Some(self.id())).await {
-            let send = async {
-                while needed_in != Some(state.term) && !self.needs_liveness() {
-                    self.ticks().sleep(self.timing().election).await;
-                }
-                needed_in = Some(state.term);
-                self.broadcast_liveness(state.term).await;
-            };
             tokio::select! {
-                () = send => (),
+                () = self.broadcast_liveness(state.term, &mut distant_in) => (),
                 changed = leadership.changed() => if changed.is_err() {
                     return;
                 },
@@ -42,30 +38,48 @@ impl Raft {
         }
     }
 
-    fn needs_liveness(&self) -> bool {
-        self.max_voter_distance().is_some_and(|round_trip| round_trip >= DISTANT)
-    }
-
-    /// Never returns. The request timeout bounds the messages in flight.
-    async fn broadcast_liveness(&self, term: u64) {
+    /// Never returns. `distant_in` is the last term that had a distant voter. The request timeout
+    /// bounds the messages in flight.
+    async fn broadcast_liveness(&self, term: u64, distant_in: &mut Option<u64>) {
+        let mut mode = self.0.reads.mode.subscribe();
         let mut in_flight = FuturesUnordered::new();
         loop {
-            let others = self.voters().into_iter().filter(|voter| *voter != self.id());
-            in_flight.extend(others.map(|voter| self.send_liveness(voter, term)));
-            let tick = self.ticks().sleep(INTERVAL);
-            let replies = in_flight.by_ref().chain(futures::stream::pending());
-            replies.take_until(tick).count().await;
+            if *distant_in != Some(term) && self.max_voter_distance() >= Some(DISTANT) {
+                *distant_in = Some(term);
+            }
+            let message = Liveness { term, is_temporary: *distant_in != Some(term), lease_us: 0 };
+            let mut pause = self.timing().election;
+            if *mode.borrow_and_update() == ReadMode::LeaderLease || !message.is_temporary {
+                let others = self.voters().into_iter().filter(|voter| *voter != self.id());
+                in_flight.extend(others.map(|voter| self.send_liveness(voter, message)));
+                pause = INTERVAL;
+            }
+            tokio::select! {
+                () = self.ticks().sleep(pause) => (),
+                _ = mode.changed() => (),
+                _ = in_flight.by_ref().chain(futures::stream::pending()).count() => (),
+            }
         }
     }
 
-    async fn send_liveness(&self, voter: MemberId, term: u64) {
-        self.ask(voter, Request::Liveness(Liveness { term })).await;
+    async fn send_liveness(&self, voter: MemberId, message: Liveness) {
+        let renewal = self.begin_renewal();
+        let lease_us = renewal.map_or(0, |renewal| renewal.duration_us);
+        let reply = self.ask(voter, Request::Liveness(Liveness { lease_us, ..message })).await;
+        if let Some(Reply::Liveness(LivenessReply { is_promised: true })) = reply
+            && let Some(renewal) = renewal
+        {
+            let vote = Vote { term: message.term, node: self.id().0, committed: true };
+            self.0.reads.record_promise(voter, vote, renewal);
+        }
     }
 
     /// Handles a liveness message of `leader`.
     pub async fn on_liveness(&self, leader: MemberId, message: Liveness) -> LivenessReply {
         let vote = Vote { term: message.term, node: leader.0, committed: true };
-        self.record_liveness(vote);
-        LivenessReply {}
+        if !message.is_temporary {
+            self.record_liveness(vote);
+        }
+        LivenessReply { is_promised: self.promise(vote, message.lease_us).await }
     }
 }

@@ -21,6 +21,7 @@ use openraft::{
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use super::{
+    LocalReads,
     prefetch::prefetch,
     traces::EntryTraces,
     type_config::{
@@ -51,6 +52,7 @@ pub(crate) struct LogStore {
     durable: DurableFn,
     pub(super) retention: BackupRetentionPoint,
     tracer: EntryTraces,
+    pub(super) reads: Arc<LocalReads>,
     /// See [`LogStore::without_leader_lease`].
     is_starting: Arc<AtomicBool>,
     /// Held for as long as an openraft instance can use this store.
@@ -58,9 +60,14 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    pub(crate) fn new(log: Log, durable: DurableFn, tracer: EntryTraces) -> LogStore {
+    pub(crate) fn new(
+        log: Log,
+        durable: DurableFn,
+        tracer: EntryTraces,
+        reads: Arc<LocalReads>,
+    ) -> LogStore {
         let (retention, is_starting) = Default::default();
-        LogStore { log, durable, retention, tracer, is_starting, _token: None }
+        LogStore { log, durable, retention, tracer, reads, is_starting, _token: None }
     }
 
     /// Returns a store for one openraft instance. `tracker` counts it for as long as any task of
@@ -180,7 +187,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogIdOf<TypeConfig>>) -> io::Result<()> {
-        self.log.save_committed(committed.as_ref().map(log_id_from_open));
+        let committed = committed.as_ref().map(log_id_from_open);
+        self.log.save_committed(committed);
+        self.reads.on_commit(committed);
         Ok(())
     }
 
@@ -203,6 +212,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             entry_from_open(entry)
         };
         let entries: Vec<_> = entries.into_iter().map(convert).collect();
+        entries.iter().for_each(|entry| self.reads.on_append(entry));
         let _stalls = fail::has_failpoints() && entries.iter().any(stalls_sync);
         let flushed = move |result| {
             fail::fail_point!("sync-stalled", _stalls, |_| ());

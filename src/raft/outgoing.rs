@@ -23,7 +23,7 @@ use openraft::{
 
 use self::log_match::{Ballot, same_leader};
 use super::{
-    HistoryCheck, is_restored,
+    HistoryCheck, LocalReads, is_restored,
     message::{
         self, AppendReply, ConfirmReply, ConfirmRequest, Reply, Request, TransferReply, VoteReply,
     },
@@ -54,6 +54,7 @@ pub(crate) struct NetworkFactory {
     tracer: EntryTraces,
     ballot: Ballot,
     history: HistoryCheck,
+    reads: Arc<LocalReads>,
 }
 
 /// A client for one peer. Lives for as long as this member is a leader or candidate.
@@ -78,12 +79,13 @@ impl NetworkFactory {
         leader: watch::Receiver<Option<MemberId>>,
         timeout: Duration,
         (snapshots, tracer, history): (&OutgoingSnapshots, &EntryTraces, &HistoryCheck),
+        reads: Arc<LocalReads>,
     ) -> NetworkFactory {
         let snapshots = snapshots.clone();
         let tracer = tracer.clone();
         let ballot = Ballot::default();
         let history = history.clone();
-        NetworkFactory { peers, leader, timeout, snapshots, tracer, ballot, history }
+        NetworkFactory { peers, leader, timeout, snapshots, tracer, ballot, history, reads }
     }
 
     fn client(&self, to: u64, lane: Lane) -> PeerClient {
@@ -176,7 +178,11 @@ impl NetVote<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, OpenError> {
         let request = vote_request(&request, false);
         self.network.ballot.begin(&request);
-        self.request_vote(request).await.map(vote_response)
+        let reply = self.request_vote(request).await?;
+        if reply.granted {
+            self.network.reads.outlast_promise().await;
+        }
+        Ok(vote_response(reply))
     }
 
     async fn pre_vote(
@@ -199,6 +205,7 @@ impl NetTransferLeader<TypeConfig> for PeerClient {
             to: MemberId(*request.to_node_id()),
             last: request.last_log_id().map(log_id_from_open),
         };
+        self.network.reads.release(request.from);
         match self.call(Request::Transfer(request)).await? {
             Reply::Transfer(TransferReply::Accepted) => Ok(Ok(())),
             // The reason is only for logs; openraft just needs an error.
@@ -450,8 +457,8 @@ mod tests {
         let (log, _) = Log::open(Arc::new(FaultyFs::new(1)), options).unwrap();
         let history =
             HistoryCheck::new(Default::default(), Default::default(), log.reader(), peers.clone());
-        NetworkFactory::new(peers, leader, timeout, (&OutgoingSnapshots::new(1), &tracer, &history))
-            .client(to, lane)
+        let shared = (&OutgoingSnapshots::new(1), &tracer, &history);
+        NetworkFactory::new(peers, leader, timeout, shared, LocalReads::for_test()).client(to, lane)
     }
 
     /// openraft backs off inside its request stream, so the client must poll that stream.

@@ -28,7 +28,8 @@
 //! # Invariants
 //!
 //! 1. A confirmation counts only if the voter held the vote at some time after the read arrived. A
-//!    follower therefore samples its vote after the reads that its request covers.
+//!    follower therefore samples its vote after the reads that its request covers. An unexpired
+//!    promise (`local_reads/lease.rs`) counts too: no later vote of that voter has been counted.
 //! 2. The index is returned only once a majority of every voter set (two during joint consensus)
 //!    has confirmed. No later leader can then have acknowledged a write before the read arrived:
 //!    its election quorum would overlap this one, and the common voter would hold the later vote.
@@ -48,7 +49,10 @@ use super::{
     message::{ConfirmReply, ConfirmRequest, Reply, Request},
     type_config::{TypeConfig, vote_from_open},
 };
-use base::types::{MemberId, Vote};
+use base::{
+    telemetry::METRICS,
+    types::{MemberId, Vote},
+};
 
 /// The reason a read index request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +96,10 @@ impl Raft {
         confirmed.extend(
             requester.filter(|report| report.confirms(claim.vote)).map(|report| report.voter.0),
         );
+        if !is_quorum(&claim.voters, &confirmed) {
+            confirmed.extend(self.0.reads.promised(claim.vote, &claim.voters));
+            METRICS.reads.local_indexes.inc_by(is_quorum(&claim.voters, &confirmed).into());
+        }
         let others = claim.voters.iter().flatten().copied().collect::<BTreeSet<_>>();
         // The futures are lazy, so no request is sent if there is already a quorum.
         let mut pending: FuturesUnordered<_> = others

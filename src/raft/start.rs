@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use tokio_util::task::TaskTracker;
 
 use super::{
-    ApplyListener, HistoryCheck, Inner, Raft, Timing,
+    ApplyListener, HistoryCheck, Inner, LocalReads, Raft, Timing,
     applied::ApplyProgress,
     apply::{Applier, GapPolicy, position_to_open},
     election::{campaign::Candidacy, failure_detector::FailureDetector},
@@ -52,6 +52,7 @@ pub struct RaftDeps {
     pub auth_cache: AuthCache,
     pub peers: Peers,
     pub workers: Workers,
+    pub reads: Arc<LocalReads>,
     /// Seeds the election timeouts.
     pub seed: u64,
 }
@@ -93,6 +94,27 @@ pub enum StartError {
     Raft(String),
 }
 
+impl RaftDeps {
+    /// Applies the committed entries of the log. The returned applier takes over the listener.
+    fn replay(&mut self) -> Result<Applier, StartError> {
+        let machine = StateMachine::open_with_cache(self.storage.clone(), self.auth_cache.clone())?;
+        let mut applier = Applier {
+            machine: machine.read_by(Some(self.start.run)),
+            storage: self.storage.clone(),
+            hub: self.hub.clone(),
+            applied: ApplyProgress::default(),
+            listener: std::mem::replace(&mut self.listener, Box::new(drop)),
+            auth_cache: self.auth_cache.clone(),
+            gaps: GapPolicy::Reject,
+            tracer: EntryTraces::default(),
+            formats: self.peers.formats(),
+            settings: self.settings,
+        };
+        applier.replay(&self.log)?;
+        Ok(applier)
+    }
+}
+
 impl Raft {
     /// Replays the log into the state machine and builds the Raft member. Peer messages are handled
     /// once the returned [`RaftService`] is registered with [`Peers`].
@@ -106,37 +128,31 @@ impl Raft {
         Box::pin(Self::start_tasks(deps))
     }
 
-    async fn start_tasks(deps: RaftDeps) -> Result<(Raft, RaftService, FirstElection), StartError> {
-        let applied = ApplyProgress::default();
-        let tracer = EntryTraces::default();
+    async fn start_tasks(
+        mut deps: RaftDeps,
+    ) -> Result<(Raft, RaftService, FirstElection), StartError> {
         let contact = LeaderContact::default();
-        let mut applier = Applier {
-            machine: StateMachine::open_with_cache(deps.storage.clone(), deps.auth_cache.clone())?
-                .read_by(Some(deps.start.run)),
-            storage: deps.storage.clone(),
-            hub: deps.hub,
-            applied: applied.clone(),
-            listener: deps.listener,
-            auth_cache: deps.auth_cache,
-            gaps: GapPolicy::Reject,
-            tracer: tracer.clone(),
-            formats: deps.peers.formats(),
-            settings: deps.settings,
-        };
-        applier.replay(&deps.log)?;
+        let applier = deps.replay()?;
+        let (applied, tracer) = (applier.applied.clone(), applier.tracer.clone());
         let position = (applier.machine.position().applied, applied.clone());
         let reader = deps.log.reader();
         let history = HistoryCheck::new(deps.start, position, reader.clone(), deps.peers.clone());
         let (_, membership) = position_to_open(applier.machine.position().clone())?;
         let (participants_tx, participants) = Participants::new(Some(membership.membership()));
         let snapshots = OutgoingSnapshots::new(deps.seed);
-        let (machine, apply_loop) = applier.split(deps.log.clone(), snapshots.clone());
+        let (machine, apply_loop) =
+            applier.split(deps.log.clone(), snapshots.clone(), deps.reads.clone());
         deps.workers.run("apply", apply_loop)?;
         deps.workers.run("log", deps.writer.run())?;
         raise_vote(&deps.log, applied.terms().at_least(0)).await?;
         let durable = deps.storage.clone();
         let out = leadership::Publishers::default();
-        let log = LogStore::new(deps.log, Arc::new(move || durable.durable()), tracer.clone());
+        let log = LogStore::new(
+            deps.log,
+            Arc::new(move || durable.durable()),
+            tracer.clone(),
+            deps.reads.clone(),
+        );
         let may_campaign = Arc::new(AtomicBool::new(true));
         let instance_deps = InstanceDeps {
             id: deps.id,
@@ -170,6 +186,7 @@ impl Raft {
             detector: FailureDetector::default(),
             suspicions: Default::default(),
             log: reader,
+            reads: deps.reads,
             clock: super::WallClock::new(),
             retention: log.retention.clone(),
         }));

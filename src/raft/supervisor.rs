@@ -109,7 +109,7 @@ impl InstanceDeps {
         let peers = self.peers.clone();
         let leader = self.leader.clone();
         let shared = (&self.snapshots, &self.tracer, &self.history);
-        let outgoing = NetworkFactory::new(peers, leader, limit, shared);
+        let outgoing = NetworkFactory::new(peers, leader, limit, shared, self.log.reads.clone());
         let built = OpenRaft::build(self.id.0, Arc::new(config), outgoing, log, machine);
         let built = runtime::seeded(self.rng.random(), built).await;
         let raft = built.map_err(|fatal| StartError::Raft(fatal.to_string()))?;

@@ -122,6 +122,9 @@ settings! {
             "v3 discovery: skip verification of the server certificate (insecure).";
         strict_reconfig_check: bool = "true",
             "Reject membership changes that would cause quorum loss.";
+        clock_error_bound: Duration = "0s",
+            "Largest error of this machine's clock, for the read mode commit-wait. 0 takes it from \
+             the kernel.";
     }
     Security {
         self_signed_cert_validity: u64 = "1",

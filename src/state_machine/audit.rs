@@ -138,6 +138,7 @@ impl Draft {
         let (subject, is_change) = match operation {
             // Logins are events of the member that checks the password.
             Operation::LeaseCheckpoint(_) | Operation::Authenticate(_) => return None,
+            Operation::ClosedTimestamp(_) => return None,
             Operation::Put(put) => (put.key.clone(), false),
             Operation::DeleteRange(delete) => (delete.key.clone(), false),
             Operation::Txn(txn) => (first_written_key(txn).unwrap_or_default(), false),
@@ -217,6 +218,7 @@ fn subject(operation: &Operation) -> String {
         O::ClusterVersionSet(set) => set.to.clone(),
         O::DowngradeSet(set) => set.target.clone(),
         O::CapacitySet(set) => set.to_string(),
+        O::ReadModeSet(set) => set.mode().name().to_owned(),
         O::FormatSet(set) => set.to.to_string(),
         O::ConnectionSet(set) => {
             set.connection.as_ref().map_or_else(String::new, |c| c.name.clone())
@@ -234,6 +236,6 @@ fn subject(operation: &Operation) -> String {
         O::BudgetsSet(set) => set.budgets.as_ref().map_or_else(String::new, budgets_subject),
         O::AccountSet(_) | O::TimingSet(_) => String::new(),
         O::Put(_) | O::DeleteRange(_) | O::Txn(_) | O::Mirror(_) => String::new(),
-        O::LeaseCheckpoint(_) | O::Authenticate(_) => String::new(),
+        O::LeaseCheckpoint(_) | O::Authenticate(_) | O::ClosedTimestamp(_) => String::new(),
     }
 }

@@ -16,6 +16,7 @@ mod mirror;
 mod permission;
 pub mod prefix_quota;
 pub mod rate_limit;
+mod read_mode;
 mod recovery;
 mod region;
 pub mod region_policy;

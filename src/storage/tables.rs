@@ -135,6 +135,8 @@ pub enum MetaKey {
     AuditPosition = 24,
     /// An `orrery.Capacity`; absent if it was never set.
     Capacity = 25,
+    /// An `orrery.ReadModeSet`; absent if it was never set.
+    ReadMode = 26,
 }
 
 impl MetaKey {

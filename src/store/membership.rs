@@ -11,7 +11,7 @@ mod versions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::{
-    proto::{audit::AuditSet, capacity::Capacity, etcdserverpb::Member},
+    proto::{audit::AuditSet, capacity::Capacity, etcdserverpb::Member, read_mode::ReadMode},
     types::{ClusterId, Format, MemberId, Version},
 };
 use storage::Rows;
@@ -45,6 +45,8 @@ pub struct Members {
     pub audit: AuditSet,
     /// The space quota and compaction retention that override the flags. A witness has none.
     pub capacity: Capacity,
+    /// How linearizable reads are served.
+    pub read_mode: ReadMode,
 }
 
 /// Default for a member without labels.

@@ -34,6 +34,7 @@ mod no_leader;
 mod peer_ca;
 mod permissions;
 mod power_loss;
+mod read_modes;
 mod restarts;
 mod restore;
 mod space;

@@ -72,7 +72,7 @@ fn print_failure(seed: u64, failure: &Failure) {
         eprintln!("{line}");
     }
     eprintln!("seed {seed}: {}", failure.message);
-    eprintln!("for the full trace: make simulate SEED={seed} (and WITNESS=1, JOIN=1 or GRAY=1)");
+    eprintln!("for the full trace: make simulate SEED={seed} (with the same other variables)");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn invariants_hold_with_witness() {
 }
 
 /// Runs the seeds and returns their total coverage, or `None` in single-seed mode.
-fn check_invariants(run: RunFn, seeds: u64) -> Option<Coverage> {
+pub(crate) fn check_invariants(run: RunFn, seeds: u64) -> Option<Coverage> {
     if let Some(seed) = env_u64("ORRERY_SIM_SEED") {
         if let Ok(filter) = env::var("ORRERY_SIM_LOG") {
             use tracing_subscriber::{filter::Targets, fmt, prelude::*, registry};

@@ -2,7 +2,7 @@
 
 use node::Freshness;
 
-use super::history::{HistoryData, Outcome};
+use super::history::{HistoryData, Outcome, Read};
 
 /// Counts of the operations and faults in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -12,6 +12,8 @@ pub(crate) struct Coverage {
     pub cancelled: u64,
     pub redirected: u64,
     pub reads: u64,
+    /// Linearizable reads that were too fast for a message to another member.
+    pub local_reads: u64,
     pub bounded: u64,
     pub sessions: u64,
     pub terms_led: u64,
@@ -54,12 +56,16 @@ impl Coverage {
         let reads = |pred: fn(&Freshness) -> bool| {
             count(history.reads.iter().filter(|read| pred(&read.freshness)).count())
         };
+        let is_local = |read: &&Read| {
+            read.freshness == Freshness::Linearizable && read.completed.ms <= read.invoked.ms + 1
+        };
         Coverage {
             acknowledged: writes(|outcome| matches!(outcome, Outcome::Ok(..))),
             unknown: writes(|outcome| matches!(outcome, Outcome::Unknown)),
             cancelled: history.cancelled,
             redirected: history.redirected,
             reads: count(history.reads.len()),
+            local_reads: count(history.reads.iter().filter(is_local).count()),
             bounded: reads(|freshness| matches!(freshness, Freshness::Within(_))),
             sessions: reads(|freshness| matches!(freshness, Freshness::AtLeast(_))),
             watchers_resumed: history.watchers.iter().map(|watcher| watcher.resumed).sum(),
@@ -77,6 +83,7 @@ impl Coverage {
             cancelled: self.cancelled + other.cancelled,
             redirected: self.redirected + other.redirected,
             reads: self.reads + other.reads,
+            local_reads: self.local_reads + other.local_reads,
             bounded: self.bounded + other.bounded,
             sessions: self.sessions + other.sessions,
             terms_led: self.terms_led + other.terms_led,

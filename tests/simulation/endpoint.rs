@@ -14,6 +14,7 @@ use base::{
             PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
             WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
         },
+        read_mode::{ReadMode, ReadModeSet},
         throughput::{Budgets, BudgetsSet},
     },
     types::{LeaseId, MemberId, Revision},
@@ -43,6 +44,7 @@ pub(crate) enum Request {
     Recover,
     /// Sets the initial rate limits.
     SetBudgets(Budgets),
+    SetReadMode(ReadMode),
     /// Drops the call at its n-th pending poll, as if the client had disconnected.
     Cancelled(u32, Box<Request>),
     /// A call of a client that follows redirections, with the time until its deadline.
@@ -219,6 +221,10 @@ async fn handle(
         Request::SetBudgets(budgets) => {
             let req = BudgetsSet { budgets: Some(budgets), ..Default::default() };
             node.rate_limiter.set(req).await?;
+            Reply::Done
+        }
+        Request::SetReadMode(mode) => {
+            node.admin.set_read_mode(ReadModeSet { mode: mode.into() }).await?;
             Reply::Done
         }
         Request::Put(put) => Reply::Put(node.proposer.propose(&caller, put).await?),

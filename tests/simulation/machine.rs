@@ -1,5 +1,6 @@
 //! A simulated machine: a persistent disk, and a member that can be killed, paused and restarted.
 
+pub(crate) mod clock;
 mod disk_delay;
 mod disk_loss;
 
@@ -13,7 +14,9 @@ use std::{
 };
 
 use base::{
-    proto::{command::ForceNewCluster, etcdserverpb::Member, region::Recovery},
+    proto::{
+        command::ForceNewCluster, etcdserverpb::Member, read_mode::ReadMode, region::Recovery,
+    },
     types::{ClusterId, Format, Identity, MemberId, Timing},
 };
 use member::{CorruptionConfig, ExitReason, Options, RunningNode, TimingPolicy};
@@ -79,6 +82,7 @@ pub(crate) struct Machine {
     pub index: usize,
     pub endpoint: Endpoint,
     pub files: FaultyFs,
+    pub clock: Arc<clock::SimulatedClock>,
     pub disk_delays: disk_delay::DiskDelays,
     /// Receives the host side of the new NIC each time the member starts.
     pub nic_slot: Rc<RefCell<Option<NicReceiver>>>,
@@ -156,6 +160,7 @@ impl Machine {
             files: FaultyFs::new(rng.random()),
             disk_delays: disk_delay::DiskDelays::default(),
             nic_slot: Rc::default(),
+            clock: Arc::default(),
             is_failing: false,
             paused_until: None,
             // Small enough that a member needs a snapshot after 1 s of downtime.
@@ -260,6 +265,7 @@ impl Machine {
             state_dir: Some(self.state_dir()),
             workers: self.disk_delays.workers(),
             network,
+            clocks: self.clock.clone(),
             peer_tls: None,
             peer_listen: vec![url(self.index).parse().unwrap()],
             version: "3.7.0".to_owned(),
@@ -286,6 +292,7 @@ impl Machine {
     /// Runs the member for one step, first advancing its clock if it was paused.
     pub(crate) fn step(&mut self, now: u64) {
         self.disk_delays.step(now);
+        self.clock.step();
         if self.paused_until.is_some_and(|until| now < until) {
             return;
         }
@@ -314,6 +321,13 @@ impl Machine {
     pub(crate) fn applied(&self) -> Option<u64> {
         let state = self.process.as_ref()?.state.lock().unwrap();
         Some(state.running.as_ref()?.node.status.current().applied_index)
+    }
+
+    /// Returns the read mode if the member can use it.
+    pub(crate) fn usable_read_mode(&self) -> Option<ReadMode> {
+        let state = self.process.as_ref()?.state.lock().unwrap();
+        let status = state.running.as_ref()?.node.admin.read_mode();
+        status.fallback.is_empty().then(|| status.mode())
     }
 
     /// Returns the health state.

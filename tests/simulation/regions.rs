@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use base::proto::command::command::Operation;
+use base::proto::{command::command::Operation, etcdserverpb::RangeRequest, read_mode::ReadMode};
+use node::Freshness;
 use tokio::time::sleep;
 
 use super::{
@@ -18,6 +19,8 @@ use super::{
 fn regions(seed: u64) -> World {
     let mut world = World::new(seed, VOTERS, Bug::None, History::default());
     world.keep_log();
+    world.support_read_modes();
+    (0..3).for_each(|member| world.machine(member).clock.state().bound = Some(1000));
     world.set_heartbeats(&[]);
     world.set_fixed_latency(43);
     world.set_link_latency((0, 2), 80);
@@ -74,4 +77,67 @@ fn suspicions_at_different_times_cause_no_election() {
     }
     world.advance(1000);
     assert_eq!(world.machine(0).leadership(), before);
+}
+
+/// Returns each member's slowest linearizable read and the slowest write, in milliseconds.
+fn slowest(world: &mut World, mode: ReadMode) -> ([u64; 3], u64) {
+    world.set_read_mode(mode, 0);
+    world.advance(3000);
+    write(world, &[0, 1, 2], 1);
+    for (member, count) in (0..3).flat_map(|member| (0..100).map(move |count| (member, count))) {
+        let ctx = world.ctx();
+        world.spawn(async move {
+            sleep(Duration::from_millis(count * 11)).await;
+            let key = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+            ctx.read(member, key, Freshness::Linearizable).await.unwrap();
+        });
+    }
+    world.advance(2000);
+    let history = world.ctx().history;
+    let mut history = history.lock();
+    let mut reads = [0; 3];
+    for read in history.reads.drain(..) {
+        reads[read.member.0] = reads[read.member.0].max(read.completed.ms - read.invoked.ms);
+    }
+    let write = history.writes.drain(..).map(|w| w.completed.ms - w.invoked.ms).max().unwrap();
+    eprintln!("{mode:?}: reads {reads:?} ms, writes {write} ms");
+    (reads, write)
+}
+
+#[test]
+fn reads_are_local_where_the_mode_promises_it() {
+    let mut world = regions(1);
+    let mut check = |mode, expected| {
+        let (reads, write) = slowest(&mut world, mode);
+        assert_eq!(reads.map(|ms| ms < 10), expected, "{mode:?}");
+        assert!(write < 2 * 226 + 10, "{mode:?}");
+    };
+    check(ReadMode::LeaderLease, [true, false, false]);
+    check(ReadMode::CommitWait, [true; 3]);
+    check(ReadMode::ReadIndex, [false; 3]);
+}
+
+#[test]
+fn only_the_member_with_a_wrong_clock_falls_back() {
+    let mut world = regions(1);
+    world.machine(2).clock.state().offset = -200_000;
+    world.advance(11_000);
+    let (reads, _) = slowest(&mut world, ReadMode::CommitWait);
+    assert_eq!(reads.map(|ms| ms < 10), [true, true, false]);
+    assert_eq!(world.machine(2).usable_read_mode(), None);
+    world.machine(2).clock.state().offset = 0;
+    world.advance(11_000);
+    assert_eq!(world.machine(2).usable_read_mode(), Some(ReadMode::CommitWait));
+}
+
+#[test]
+fn lost_region_fails_no_write_in_any_mode() {
+    for (mode, limit) in [(ReadMode::LeaderLease, 1000), (ReadMode::CommitWait, 1300)] {
+        let mut world = regions(1);
+        world.set_read_mode(mode, 0);
+        world.advance(3000);
+        let gap = write_gap(&mut world);
+        assert!(gap < limit, "{mode:?}: {gap} ms");
+        assert_eq!([1, 2].map(|member| world.machine(member).usable_read_mode()), [Some(mode); 2]);
+    }
 }

@@ -4,6 +4,7 @@ mod inject;
 pub(crate) mod join;
 pub(crate) mod liveness;
 mod rate_limit;
+mod read_modes;
 mod upgrades;
 
 use std::{
@@ -100,6 +101,8 @@ enum Action {
     InjectGrayFailure,
     Wipe(usize),
     Rename(usize),
+    InjectClockFault,
+    IsolateLeader,
 }
 
 pub(crate) struct World {
@@ -437,6 +440,8 @@ impl World {
             Action::ResetLatency(pair) => self.set_latency(pair, self.latency_ms),
             Action::EndPacketLoss(member) => self.set_packet_loss(member, 0),
             Action::InjectGrayFailure => self.inject_gray_failure(),
+            Action::InjectClockFault => self.inject_clock_fault(),
+            Action::IsolateLeader => self.isolate_leader(),
             Action::Wipe(index) => self.wipe(index),
             Action::Rename(index) => self.rename(index),
             Action::InjectFault => {
@@ -454,7 +459,10 @@ impl World {
         self.trace("faults stopped".to_owned());
         for action in std::mem::take(&mut self.actions).into_values() {
             match action {
-                Action::InjectFault | Action::Wipe(_) => {}
+                Action::InjectFault
+                | Action::InjectClockFault
+                | Action::IsolateLeader
+                | Action::Wipe(_) => {}
                 _ => self.execute(action),
             }
         }

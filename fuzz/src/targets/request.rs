@@ -58,6 +58,7 @@ use base::{
             MoveLeaderRequest, RangeRequest, RequestOp, SnapshotRequest, StatusRequest, TxnRequest,
             WatchRequest, request_op,
         },
+        read_mode::ReadModeSet,
         region::{
             RegionsConfigureRequest, RegionsFailoverRequest, RegionsForceRecoverRequest,
             RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
@@ -237,6 +238,7 @@ async fn serve_extensions(path: &str, call: Call) -> Outcome {
         ("Care", "Blame") => call.plain::<BlameRequest>().await,
         ("Care", "SetAudit") => call.plain::<AuditSet>().await,
         ("Care", "SetCapacity") => call.plain::<SetCapacityRequest>().await,
+        ("Care", "SetReadMode") => call.plain::<ReadModeSet>().await,
         ("Care", "RotateKeys") => call.plain::<RotateKeysRequest>().await,
         ("Diagnosis", "Diagnose") => call.plain::<DiagnoseRequest>().await,
         _ => panic!("no fuzz coverage for {path}"),

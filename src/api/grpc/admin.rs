@@ -1,5 +1,5 @@
 //! The `orrery.Care` admin service: member and backup status, point-in-time lookup, key history,
-//! the wanted members, capacity, auditing and key rotation.
+//! the wanted members, capacity, the read mode, auditing and key rotation.
 
 use tonic::{Request, Response};
 
@@ -14,6 +14,7 @@ use base::{
             care_server::{self, CareServer},
         },
         encryption::{RotateKeysRequest, RotateKeysResponse},
+        read_mode::ReadModeSet,
     },
     types::KeyRange,
 };
@@ -64,6 +65,10 @@ impl care_server::Care for AdminService {
         req: Request<SetCapacityRequest>,
     ) -> RpcResult<SetCapacityResponse> {
         Ok(Response::new(self.admin.set_capacity(req.into_inner()).await?))
+    }
+
+    async fn set_read_mode(&self, req: Request<ReadModeSet>) -> RpcResult<ReadModeSet> {
+        Ok(Response::new(self.admin.set_read_mode(req.into_inner()).await?))
     }
 
     async fn rotate_keys(&self, _: Request<RotateKeysRequest>) -> RpcResult<RotateKeysResponse> {

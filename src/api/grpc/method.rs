@@ -118,7 +118,10 @@ impl Method {
             MAINTENANCE => {
                 matches!(self.name, "Defragment" | "Snapshot" | "MoveLeader" | "Downgrade")
             }
-            CARE => matches!(self.name, "SetMembers" | "SetAudit" | "RotateKeys" | "SetCapacity"),
+            CARE => matches!(
+                self.name,
+                "SetMembers" | "SetAudit" | "RotateKeys" | "SetCapacity" | "SetReadMode"
+            ),
             _ => false,
         }
     }
@@ -237,6 +240,7 @@ pub const ALL: &[Method] = &[
     method(CARE, "SetAudit", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "RotateKeys", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "SetCapacity", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CARE, "SetReadMode", Kind::Unary, LINEARIZABLE_ROOT),
     method(DIAGNOSIS, "Diagnose", Kind::Unary, Access::Dynamic).on_learner(Learner::Allowed),
     method(HEALTH, "Check", Kind::Unary, Access::Open).on_learner(Learner::Allowed),
     method(HEALTH, "Watch", Kind::ServerStream, Access::Open).on_learner(Learner::Allowed),
@@ -281,7 +285,7 @@ mod tests {
             &quorum[..],
             &migration,
             &["Show", "Set", "History", "SetMembers", "Blame", "SetAudit", "RotateKeys"],
-            &["SetCapacity"],
+            &["SetCapacity", "SetReadMode"],
         ]
         .concat();
         assert_eq!(with(LINEARIZABLE_ROOT), linearizable);

@@ -62,6 +62,7 @@ pub enum Code {
     PrefixQuota,
     QuotaFilling,
     QuotaNearlyFull,
+    ReadModeFallback,
     ReconnectFails,
     RegionOffline,
     ReleasesDiffer,

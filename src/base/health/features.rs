@@ -1,7 +1,8 @@
-//! Findings about the backup, compaction, prefix quotas, regions, migrations and stalled
-//! dependencies.
+//! Findings about the backup, compaction, prefix quotas, regions, migrations, the read mode and
+//! stalled dependencies.
 
 mod dependencies;
+mod read_mode;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
@@ -55,6 +56,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     }
     findings.extend(cluster.observation.migrations.iter().filter_map(migration));
     findings.extend(dependencies::check(cluster));
+    findings.extend(read_mode::check(cluster));
     findings
 }
 

@@ -36,6 +36,9 @@ impl Format {
     /// Adds the cluster-wide space quota and compaction retention.
     pub const CAPACITY: Format = Format(9);
 
+    /// Adds the leader lease and commit wait.
+    pub const READ_MODES: Format = Format(10);
+
     /// The newest format that this release supports.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 

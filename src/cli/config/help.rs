@@ -33,6 +33,9 @@ Usage:
   orrery capacity show | set | reset
     Change the space quota and the compaction retention without a restart.
 
+  orrery read-mode show | set
+    Serve linearizable reads without a round trip to another region.
+
   orrery backup list | status | verify | restore
     Inspect the continuous backup, and restore a cluster to a point in time.
 

@@ -256,6 +256,7 @@ fn options(
         force_new_cluster: force_new_cluster(config, data_dir, bootstrap.identity),
         state_dir: Some(data_dir.state()),
         workers: Workers::Threads(threads),
+        clocks: Arc::new(raft::SystemClocks),
         network: dialer.network,
         peer_tls: dialer.tls,
         peer_listen: urls.collect::<Result<_, _>>().context("--listen-peer-urls")?,

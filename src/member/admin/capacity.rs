@@ -44,13 +44,7 @@ impl Admin {
         if settings == members.capacity {
             return Ok(resp);
         }
-        if let Some(id) = self.ctx.members_without(&members, Format::CAPACITY).await.first() {
-            return Err(Error::Refused(format!(
-                "{} is unreachable or runs an earlier release, and every member must confirm the \
-                 first change of capacity; start, upgrade or remove it",
-                members.name(*id)
-            )));
-        }
+        self.ctx.check_support(&members, Format::CAPACITY, "capacity").await?;
         if settings.quota_bytes != members.capacity.quota_bytes {
             let statuses = self.ctx.status().await;
             for id in members.ids().filter(|id| members.role(*id) != Role::Witness) {

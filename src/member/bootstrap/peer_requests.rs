@@ -158,6 +158,7 @@ impl PeerRequestHandler {
             Request::Health(report) => Reply::Health(self.health.exchange(from, report)),
             Request::Liveness(req) => Reply::Liveness(self.raft.on_liveness(from, req).await),
             Request::Suspicion(req) => Reply::Suspicion(self.raft.on_suspicion(from, req)),
+            Request::ClockProbe(_) => Reply::ClockProbe(self.raft.clock_reading()),
             Request::Timing(req) => Reply::Timing(self.tuner.handle(req).await),
             Request::Announce(req) => Reply::Announce(self.resolver.on_announce(from, req).await),
             Request::History(history) => Reply::History(self.raft.history().respond(from, history)),
@@ -298,6 +299,7 @@ fn needs_keys(request: &Request) -> bool {
         | Request::Health(_)
         | Request::Liveness(_)
         | Request::Suspicion(_)
+        | Request::ClockProbe(_)
         | Request::Log(_)
         | Request::Announce(_)
         | Request::History(_)

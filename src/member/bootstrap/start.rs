@@ -41,7 +41,10 @@ use node::{
     proposal::pending::PendingProposals,
     version::VersionInfo,
 };
-use raft::{Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError, transport::BoundListener};
+use raft::{
+    LocalReads, Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError,
+    transport::BoundListener,
+};
 use storage::Storage;
 use store::membership::Members;
 
@@ -77,6 +80,7 @@ impl RunningNode {
         let options = roles::adjust_options(options);
         let OpenedStorage { storage, log, writer, reader, hub, memory, initial_members } =
             OpenedStorage::open(&options)?;
+        let reads = local_reads(&options).await;
         let pending = PendingProposals::new(options.identity.member, options.epoch);
         let lessor = Arc::new(OnceLock::new());
         let (state, mut notifier) = AppliedState::new(&options, &storage, &hub, &pending, &lessor)?;
@@ -101,6 +105,7 @@ impl RunningNode {
             workers: options.workers.clone(),
             auth_cache: state.auth.cache.clone(),
             seed: options.seed,
+            reads,
         })
         .await?;
         filter.set_participants(raft.participants());
@@ -129,18 +134,8 @@ impl RunningNode {
             raft_jobs(&raft, &members, &handles.node, (&handles.placement, handles.tuner));
         let peer_jobs = connection_jobs(&raft, &members);
         let (tasks, stop) = spawn_all([handles.tasks, jobs, store_jobs, peer_jobs, raft_jobs]);
-        Ok(RunningNode {
-            node: handles.node,
-            raft,
-            peers,
-            members,
-            exit_rx,
-            pending,
-            placement: handles.placement,
-            lessor: handles.lessor,
-            tasks,
-            stop,
-        })
+        let Handles { node, placement, lessor, .. } = handles;
+        Ok(Self { node, raft, peers, members, exit_rx, pending, placement, lessor, tasks, stop })
     }
 
     /// Waits until this process has joined a quorum and caught up with it.
@@ -201,6 +196,12 @@ impl RunningNode {
         // Pending proposals can no longer be applied locally.
         self.pending.abort_all();
     }
+}
+
+/// Must precede the binding of ports, so that peers see a process that is down, not one that hangs.
+async fn local_reads(options: &Options) -> Arc<LocalReads> {
+    let Options { clocks, settings, formats, epoch, .. } = options;
+    LocalReads::start(clocks.clone(), settings.clock_error_bound, formats, *epoch).await
 }
 
 fn checker(options: &Options, timing: Timing, state: &AppliedState, peers: &Peers) -> HashChecker {
@@ -315,7 +316,7 @@ fn connection_jobs(raft: &Raft, members: &watch::Receiver<Arc<Members>>) -> Jobs
     ]
 }
 
-/// Returns the tasks that manage Raft's membership, leader and timing.
+/// Returns the tasks that manage Raft's membership, leader, timing and read mode.
 fn raft_jobs(
     raft: &Raft,
     members: &watch::Receiver<Arc<Members>>,
@@ -327,6 +328,7 @@ fn raft_jobs(
         placement.clone().run(node.proposer.clone()).boxed(),
         tuner.clone().run_failure_detector().boxed(),
         tuner.run(node.proposer.clone()).boxed(),
+        raft.clone().follow_read_mode(members.clone()),
     ]
 }
 

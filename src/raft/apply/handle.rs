@@ -18,6 +18,7 @@ use tracing::info;
 
 use super::{Applier, BATCH_BYTES_MAX, Job, decode_command, inline::InlineApplier};
 use crate::{
+    LocalReads,
     formats::Formats,
     prefetch::Reloader,
     snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
@@ -27,6 +28,7 @@ use crate::{
         log_id_to_open,
     },
 };
+use base::proto::command::{Command, command::Operation};
 use raft_log::Log;
 use state_machine::Payload;
 use storage::{Position, Storage};
@@ -46,6 +48,7 @@ pub(crate) struct ApplyHandle {
     log: Log,
     snapshots: OutgoingSnapshots,
     formats: Formats,
+    reads: Arc<LocalReads>,
     /// Held for as long as an openraft instance can use this handle.
     _token: Option<TaskTrackerToken>,
 }
@@ -57,13 +60,15 @@ impl Applier {
         self,
         log: Log,
         snapshots: OutgoingSnapshots,
+        reads: Arc<LocalReads>,
     ) -> (ApplyHandle, impl Future<Output = ()> + Send + 'static) {
         let (jobs, rx) = mpsc::channel(JOBS_MAX);
         let storage = self.storage.clone();
         let formats = self.formats.clone();
         let applier = Arc::new(Mutex::new(self));
         let inline = InlineApplier::new(Arc::downgrade(&applier));
-        let handle = ApplyHandle { jobs, inline, storage, log, snapshots, formats, _token: None };
+        let handle =
+            ApplyHandle { jobs, inline, storage, log, snapshots, formats, reads, _token: None };
         (handle, Applier::run(applier, rx))
     }
 }
@@ -111,10 +116,17 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
         let mut reloader = Reloader::default();
+        // A closed timestamp that is not due ends a batch, and starts the next.
+        let mut delayed = None;
         loop {
             let mut batch = Vec::new();
             let mut responders = Vec::new();
             let mut bytes = 0;
+            if let Some((entry @ state_machine::Entry { id, .. }, responder)) = delayed.take() {
+                self.reads.wait_until_due(id).await;
+                batch.push(entry);
+                responders.extend(responder);
+            }
             while batch.len() < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_MAX {
                 let Some(next) = entries.next().await else { break };
                 let (entry, responder) = next?;
@@ -123,10 +135,19 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
                 if let EntryPayload::Normal(command) = &entry.payload {
                     bytes += command.bytes.len();
                 }
-                batch.push(decode_open(entry, &self.formats)?);
+                let entry = decode_open(entry, &self.formats)?;
+                if is_closed_timestamp(&entry) && !self.reads.is_due(entry.id) {
+                    delayed = Some((entry, responder));
+                    break;
+                }
+                batch.push(entry);
                 responders.extend(responder);
             }
-            let Some(last) = batch.last().map(|entry| entry.id.index) else { return Ok(()) };
+            let last = match batch.last() {
+                Some(entry) => entry.id.index,
+                None if delayed.is_some() => continue,
+                None => return Ok(()),
+            };
             self.inline.try_apply(&mut batch, bytes)?;
             if !batch.is_empty() {
                 self.submit(|done| Job::Apply(batch, done)).await??;
@@ -220,6 +241,13 @@ pub(crate) fn position_to_open(
         ),
     };
     Ok((position.applied.map(log_id_to_open), membership))
+}
+
+fn is_closed_timestamp(entry: &state_machine::Entry) -> bool {
+    matches!(
+        entry.payload,
+        Payload::Command(Command { operation: Some(Operation::ClosedTimestamp(_)), .. })
+    )
 }
 
 fn decode_open(entry: OpenEntry, formats: &Formats) -> io::Result<state_machine::Entry> {

@@ -86,6 +86,7 @@ fn key_count(entry: &Entry) -> Option<usize> {
         return None;
     };
     match operation {
+        Operation::ClosedTimestamp(_) => Some(0),
         Operation::Put(_) | Operation::LeaseGrant(_) => Some(1),
         Operation::DeleteRange(delete) => delete.range_end.is_empty().then_some(1),
         Operation::Txn(txn) => {

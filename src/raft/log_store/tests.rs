@@ -54,9 +54,10 @@ fn build(files: FaultyFs, storage: Storage) -> ((), LogStore, ApplyHandle) {
     };
     // The suite purges entries that it never applied.
     let durable = Arc::new(|| Some(LogId { term: u64::MAX, node: u64::MAX, index: u64::MAX }));
-    let (handle, task) = applier.split(log.clone(), OutgoingSnapshots::new(1));
+    let reads = crate::LocalReads::for_test();
+    let (handle, task) = applier.split(log.clone(), OutgoingSnapshots::new(1), reads.clone());
     tokio::spawn(task);
-    ((), LogStore::new(log, durable, Default::default()), handle)
+    ((), LogStore::new(log, durable, Default::default(), reads), handle)
 }
 
 #[tokio::test]

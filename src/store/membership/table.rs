@@ -9,6 +9,7 @@ use base::{
         capacity::Capacity,
         command::{Timing, WantedSet},
         etcdserverpb::Member,
+        read_mode::{ReadMode, ReadModeSet},
     },
     types::{ClusterId, Format, MemberId, Version},
 };
@@ -37,6 +38,15 @@ pub fn put_capacity(batch: &mut Batch<'_>, settings: Capacity) {
     batch.put(Table::Meta, &MetaKey::Capacity.key(), settings.encode_to_vec());
 }
 
+fn read_mode(rows: &dyn Rows) -> Result<ReadMode, Error> {
+    let row = rows.get(Table::Meta, &MetaKey::ReadMode.key())?.unwrap_or_default();
+    Ok(ReadModeSet::decode(row).map_err(|_| Table::Meta.corrupt("read mode"))?.mode())
+}
+
+pub fn put_read_mode(batch: &mut Batch<'_>, setting: ReadModeSet) {
+    batch.put(Table::Meta, &MetaKey::ReadMode.key(), setting.encode_to_vec());
+}
+
 pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
     let cluster = match rows.get(Table::Meta, &MetaKey::ClusterId.key())? {
         Some(row) => {
@@ -57,6 +67,7 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
         Members { cluster, former_ids, versions, timing, format, wanted, ..Members::default() };
     members.audit = audit_settings(rows)?;
     members.capacity = capacity(rows)?;
+    members.read_mode = read_mode(rows)?;
     let mut cursor = rows.cursor(Table::Members);
     cursor.seek(&[])?;
     while let Some((_, row)) = cursor.row() {

@@ -249,7 +249,9 @@ fn server_flags(state: &State, member: &MemberSpec) -> Vec<String> {
     let any_address = state.is_contained.then(|| "--peer-skip-client-san-verification".to_owned());
     let role = member.role.flag().map(str::to_owned);
     let optional = [default, strong, role, any_address].into_iter().flatten();
-    let always = ["--enable-ui", "--unsafe-disk-faults"].map(str::to_owned);
+    // The members share one clock, synchronized or not.
+    let always =
+        ["--enable-ui", "--unsafe-disk-faults", "--clock-error-bound=1ms"].map(str::to_owned);
     labels.into_iter().chain(optional).chain(always).collect()
 }
 

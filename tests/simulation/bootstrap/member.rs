@@ -162,6 +162,7 @@ fn options(index: usize, disk: &mut Disk) -> Options {
         log: log_options(),
         files: Arc::new(disk.files.clone()),
         state_dir: None,
+        clocks: Arc::new(raft::SystemClocks),
         workers: Workers::Tasks(Arc::new(|_, work| drop(tokio::spawn(work)))),
         network: Arc::new(SimNetwork),
         peer_tls: None,

@@ -1,6 +1,8 @@
 //! Read metrics, by consistency level.
 
-use prometheus_client::metrics::counter::Counter;
+use std::sync::atomic::AtomicU64;
+
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
 use super::{Family, Registrar};
 use crate::types::Level;
@@ -12,6 +14,9 @@ pub struct Reads {
     pub failed_rounds: Counter,
     /// Background rounds, which keep bounded-staleness reads from having to wait.
     pub refresh_rounds: Counter,
+    pub local_indexes: Counter,
+    pub fallback: Gauge,
+    pub clock_error: Gauge<f64, AtomicU64>,
     served: LevelCounters,
     failed: LevelCounters,
 }
@@ -31,6 +36,12 @@ impl Reads {
             "Number of failed read index requests", self.failed_rounds.clone());
         registry.register("orrery_freshness_rounds",
             "Number of background read index requests for bounded-staleness reads", self.refresh_rounds.clone());
+        registry.register("orrery_local_read_indexes",
+            "Number of read indexes from a leader lease or a closed timestamp", self.local_indexes.clone());
+        registry.register("orrery_read_mode_fallback",
+            "1 if this member cannot use the cluster's read mode", self.fallback.clone());
+        registry.register("orrery_clock_error_bound_seconds",
+            "Error bound of this member's clock; 0 if it is unknown or the read mode needs none", self.clock_error.clone());
         registry.register("orrery_reads",
             "Number of reads served, by consistency level", self.served.family.clone());
         registry.register("orrery_reads_failed",

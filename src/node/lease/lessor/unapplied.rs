@@ -109,7 +109,7 @@ fn revokes(operation: &Operation) -> Option<Revokes> {
         O::UserGrantRole(_) | O::UserRevokeRole(_) | O::RoleAdd(_) | O::RoleDelete(_) => None,
         O::RoleGrantPermission(_) | O::RoleRevokePermission(_) => None,
         O::ClusterVersionSet(_) | O::DowngradeSet(_) | O::FormatSet(_) | O::AuditSet(_) => None,
-        O::CapacitySet(_) => None,
+        O::CapacitySet(_) | O::ReadModeSet(_) | O::ClosedTimestamp(_) => None,
         O::AccountSet(_) | O::TimingSet(_) | O::ConnectionSet(_) | O::BudgetsSet(_) => None,
     }
 }

@@ -1,0 +1,38 @@
+//! Changes how the cluster serves linearizable reads.
+
+use tracing::info;
+
+use super::Admin;
+use base::{
+    proto::{
+        command::command::Operation,
+        read_mode::{ReadMode, ReadModeSet, ReadModeStatus},
+    },
+    types::Format,
+};
+use node::{Error, Freshness};
+
+impl Admin {
+    /// Returns the read mode, and whether this member can use it.
+    pub fn read_mode(&self) -> ReadModeStatus {
+        self.ctx.raft.read_mode_status()
+    }
+
+    /// Sets the read mode of all members.
+    ///
+    /// # Errors
+    /// Fails if the mode is unknown, or if a member cannot confirm the cluster's first change.
+    pub async fn set_read_mode(&self, change: ReadModeSet) -> Result<ReadModeSet, Error> {
+        let mode = ReadMode::try_from(change.mode)
+            .map_err(|_| Error::Refused(format!("unknown read mode {}", change.mode)))?;
+        let members = self.ctx.reader.view(Freshness::Linearizable).await?.members()?;
+        // Setting the default must not activate the format.
+        if mode != members.read_mode {
+            self.ctx.check_support(&members, Format::READ_MODES, "the read mode").await?;
+            self.ctx.format_upgrader.require(Format::READ_MODES).await?;
+            self.ctx.proposer.command(Operation::ReadModeSet(change)).await?;
+            info!(mode = mode.name(), "changed the cluster's read mode");
+        }
+        Ok(change)
+    }
+}

@@ -1,0 +1,133 @@
+//! Follows the cluster's read mode, probes the voters' clocks, and reports fallbacks.
+
+use std::{sync::Arc, time::Duration};
+
+use clocks::Micros;
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep_until};
+use tracing::{info, warn};
+
+use super::{
+    LocalReads, SECOND,
+    clock::Fallback,
+    cross_check::{CrossCheck, Probe},
+    lock,
+};
+use crate::Raft;
+use base::{
+    proto::{
+        peer::{ClockProbe, ClockReading, reply::Reply, request::Request},
+        read_mode::{ReadMode, ReadModeStatus},
+    },
+    sync::watch,
+    telemetry::METRICS,
+    types::MemberId,
+};
+use store::membership::Members;
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time after a start for the first confirmation, during which its absence is not logged.
+const SETTLING: Duration = Duration::from_secs(3);
+
+/// Time without a usable closed timestamp that counts as a fallback. Longer than a failover.
+const UNCOVERED_MAX: Micros = 3 * SECOND;
+
+impl LocalReads {
+    fn fallback(&self, mode: ReadMode) -> Option<Fallback> {
+        match (mode, self.clock.check(mode)) {
+            (ReadMode::ReadIndex, _) | (ReadMode::LeaderLease, Ok(_)) => None,
+            (_, Err(fault)) => Some(fault),
+            (ReadMode::CommitWait, Ok(now)) => {
+                let is_covered = self.closed_index(now.unix_us + now.error_us?).is_some();
+                let covered_at = &mut lock(&self.schedule).covered_at;
+                if is_covered {
+                    *covered_at = Some(now.monotonic_us);
+                }
+                let is_late = covered_at.is_none_or(|at| now.monotonic_us - at > UNCOVERED_MAX);
+                is_late.then_some(Fallback::NotClosed)
+            }
+        }
+    }
+}
+
+impl Raft {
+    /// Returns the task that runs the mode in `members`. With the read index, it only waits.
+    pub fn follow_read_mode(
+        self,
+        mut members: watch::Receiver<Arc<Members>>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                let mode = members.borrow().read_mode;
+                self.0.reads.mode.send_replace(mode);
+                METRICS.reads.fallback.set(0);
+                METRICS.reads.clock_error.set(0.0);
+                tokio::select! {
+                    changed = members.wait_for(|members| members.read_mode != mode) => {
+                        if changed.is_err() {
+                            return;
+                        }
+                    }
+                    () = self.check_clocks(mode), if mode != ReadMode::ReadIndex => return,
+                    () = self.close_timestamps(), if mode == ReadMode::CommitWait => return,
+                }
+            }
+        })
+    }
+
+    /// Answers another member's clock probe.
+    pub fn clock_reading(&self) -> ClockReading {
+        self.0.reads.clock.sample()
+    }
+
+    /// Returns the read mode, and whether this member can use it.
+    pub fn read_mode_status(&self) -> ReadModeStatus {
+        let mode = *self.0.reads.mode.borrow();
+        let clock_error_us = self.clock_reading().error_us;
+        let fallback = self.0.reads.fallback(mode).map(|reason| reason.to_string());
+        ReadModeStatus { mode: mode.into(), fallback: fallback.unwrap_or_default(), clock_error_us }
+    }
+
+    /// Runs until Raft stops. Probes overlap, so a silent voter delays no verdict.
+    async fn check_clocks(&self, mode: ReadMode) {
+        let (reads, start) = (&self.0.reads, Instant::now());
+        let mut check = CrossCheck::new(self.id(), mode);
+        let mut probes = FuturesUnordered::new();
+        let (mut due, mut logged) = (start, None);
+        while !self.is_stopped() {
+            tokio::select! {
+                () = sleep_until(due) => {
+                    due = self.ticks().next(PROBE_INTERVAL);
+                    let others = self.voters().into_iter().filter(|id| *id != self.id());
+                    probes.extend(others.map(|voter| self.probe_clock(voter)));
+                }
+                Some(answer) = probes.next() => if let Some((voter, probe)) = answer {
+                    check.record(voter, probe);
+                },
+            }
+            let now = reads.clock.sample();
+            reads.clock.set_verdict(check.verdict(&self.voters(), now), mode, now);
+            lock(&reads.schedule).peer_error = check.largest_error();
+            let fallback = reads.fallback(mode);
+            let error = now.error_us.filter(|_| mode == ReadMode::CommitWait).unwrap_or(0);
+            METRICS.reads.clock_error.set(error as f64 / SECOND as f64);
+            METRICS.reads.fallback.set(fallback.is_some().into());
+            let is_settled = fallback.is_none() || start.elapsed() >= SETTLING;
+            if is_settled && logged.replace(fallback) != Some(fallback) {
+                let mode = mode.name();
+                match fallback {
+                    Some(reason) => warn!(mode, %reason, "member falls back to the read index"),
+                    None => info!(mode, "member uses the read mode"),
+                }
+            }
+        }
+    }
+
+    async fn probe_clock(&self, voter: MemberId) -> Option<(MemberId, Probe)> {
+        let sent = self.clock_reading();
+        let reply = self.ask(voter, Request::ClockProbe(ClockProbe {})).await?;
+        let Reply::ClockProbe(remote) = reply else { return None };
+        Some((voter, Probe { sent, remote, received: self.clock_reading() }))
+    }
+}

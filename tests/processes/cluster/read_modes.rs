@@ -1,0 +1,67 @@
+//! `orrery read-mode` against real members.
+
+use std::cell::Cell;
+
+use super::listed::{Listed, until};
+
+async fn start(flags: &[&str]) -> Listed {
+    let mut listed = Listed::prepare(3, 3);
+    listed.set_flags(flags);
+    listed.cluster.restart(&[0, 1, 2]).await.unwrap();
+    listed
+}
+
+/// Waits until all members use `mode`.
+async fn all_use(listed: &Listed, mode: &str) {
+    until(mode, async || {
+        let output = listed.tool("read-mode show").await;
+        let count = String::from_utf8_lossy(&output.stdout).matches(mode).count();
+        (output.status.success() && count == 3).then_some(()).ok_or(format!("{output:?}"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn mode_changes_under_load_and_survives_a_restart() {
+    let mut listed = start(&["--clock-error-bound=1ms"]).await;
+    let is_done = Cell::new(false);
+    let change = async {
+        for mode in ["leader-lease", "commit-wait", "read-index", "commit-wait"] {
+            listed.succeeds(&format!("read-mode set {mode}")).await;
+            all_use(&listed, mode).await;
+        }
+        is_done.set(true);
+    };
+    let load = async {
+        for round in (0..).take_while(|_| !is_done.get()) {
+            let value = round.to_string();
+            let mut reader = listed.cluster.client((round + 1) % 3).await;
+            listed.cluster.client(round % 3).await.put("k", value.clone(), None).await.unwrap();
+            assert_eq!(reader.get("k", None).await.unwrap().kvs()[0].value(), value.as_bytes());
+        }
+    };
+    tokio::join!(change, load);
+    listed.cluster.kill(&[0, 1, 2]);
+    listed.cluster.restart(&[0, 1, 2]).await.unwrap();
+    all_use(&listed, "commit-wait").await;
+}
+
+#[tokio::test]
+async fn first_change_needs_all_members_and_a_fallback_names_its_cause() {
+    let mut listed = start(&["--clock-error-bound=1s"]).await;
+    listed.refuses("read-mode set lease", "expected read-index, leader-lease").await;
+    listed.cluster.kill(&[2]);
+    listed.put(0, "k").await;
+    listed.refuses("read-mode set commit-wait", "m2 is unreachable").await;
+    listed.refuses("read-mode show", "m2").await;
+    listed.cluster.restart(&[2]).await.unwrap();
+    all_use(&listed, "read-index").await;
+
+    let shown = listed.succeeds("read-mode set commit-wait").await;
+    assert!(shown.contains("error bound exceeds 50 ms"), "{shown}");
+    listed.refuses("read-mode show", "falling back to the read index: m0, m1, m2").await;
+    listed.cluster.kill(&[2]);
+    listed.put(0, "after").await;
+    assert_eq!(listed.keys(1, "after").await.1, ["after"]);
+    listed.succeeds("read-mode set read-index").await;
+}
