@@ -1,7 +1,7 @@
 # Benchmarks: `make bench SUITE=name`. ROWS=a,b selects scenarios. Uses the variables of tests/tests.mk.
 
 # Each of these updates the page of the same name in docs/reference/benchmarks/, which lists its options.
-PAGE_SUITES := performance availability gray-failures backup-restore migration rate-limits security kubernetes fault-tests
+PAGE_SUITES := performance availability gray-failures wan backup-restore migration rate-limits security kubernetes fault-tests
 # These only print their results.
 SMALL_SUITES := failover rolling-restart micro
 BENCH_SUITES := $(PAGE_SUITES) $(SMALL_SUITES)
@@ -41,8 +41,8 @@ bench-availability:
 bench-regions: setup
 	$(REGIONS) $(if $(QUICK),--quick) $(ROWS)
 
-bench-gray-failures:
-	@server=$(SHIPPED_BIN) && benches/gray-failures.sh $$server $(if $(QUICK),-,$(PEERS)/etcd) $(call split,$(ROWS))
+bench-gray-failures bench-wan: bench-%:
+	@server=$(SHIPPED_BIN) && PAGE=$* benches/gray-failures.sh $$server $(if $(QUICK),-,$(PEERS)/etcd) $(call split,$(ROWS))
 
 bench-backup-restore:
 	@server=$(SHIPPED_BIN) && benches/backup-restore.sh $$server $(call split,$(ROWS))

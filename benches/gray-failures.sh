@@ -5,13 +5,16 @@
 #   gray-failures.sh SERVER ETCD [ROW...]     default: the rows that have no result for this commit
 #
 #   QUICK=1     measures only Orrery, and saves nothing; ETCD is ignored
-#   MINUTES=1   shortens the load of the row `overload`, and saves nothing
+#   PAGE=wan    measures the rows of `make bench SUITE=wan` instead
+#   MINUTES=1   shortens the rows `overload` and `packet-loss`, and saves nothing
+#   ROUNDS=3    shortens the rows `lost-*`, and saves nothing
 #   LOGS=DIR    keeps the members' logs
 set -euo pipefail
+page=${PAGE:-gray-failures}
 
 # Prints the header of the page's table that has this first column.
 print_columns() {
-    sed -n "/^| $1 |/s/ commit |\$//p" docs/reference/benchmarks/gray-failures.md
+    sed -n "/^| $1 |/s/ commit |\$//p" "docs/reference/benchmarks/$page.md"
 }
 
 # shellcheck disable=SC2317,SC2329 # A trap calls it.
@@ -33,9 +36,10 @@ fi
 
 [ $# -ge 2 ] || { echo "usage: $0 SERVER ETCD [ROW...]" >&2; exit 2; }
 [ "$(id -u)" = 0 ] || { echo "this benchmark needs root, for network namespaces and loop devices" >&2; exit 2; }
-flags=(-server "$(realpath -e "$1")")
+flags=(-page "$page" -server "$(realpath -e "$1")")
 [ -n "${QUICK:-}" ] || flags+=(-etcd "$(realpath -e "$2")")
 [ -z "${MINUTES:-}" ] || flags+=(-load-time "${MINUTES}m")
+[ -z "${ROUNDS:-}" ] || flags+=(-rounds "$ROUNDS")
 [ -z "${LOGS:-}" ] || { mkdir -p "$LOGS" && flags+=(-logs "$(realpath "$LOGS")"); }
 rows=("${@:3}")
 cd "$(dirname "$0")/.."
@@ -44,8 +48,8 @@ work=$(mktemp -d -t orrery-gray-XXXXXX)
 trap 'rm -rf "$work"' EXIT
 # With a trap, a signal takes effect only after the row has ended. Removing its directory earlier would prevent the thaw.
 trap 'exit 130' HUP INT TERM
-table=docs/reference/benchmarks/gray-failures.md
-if [ -n "${QUICK:-}${MINUTES:-}" ]; then
+table=docs/reference/benchmarks/$page.md
+if [ -n "${QUICK:-}${MINUTES:-}${ROUNDS:-}" ]; then
     table=$work/discarded.md
     export COMMIT=none
     : >"$table"
@@ -53,7 +57,7 @@ fi
 # shellcheck source=/dev/null
 . benches/rows.sh
 go build -C tests -trimpath -o "$work/gray" ./gray
-mapfile -t all < <("$work/gray" -list)
+mapfile -t all < <("$work/gray" -page "$page" -list)
 
 for name in "${rows[@]}"; do
     [[ " ${all[*]} " == *" $name "* ]] || { echo "unknown row '$name'; valid rows: ${all[*]}" >&2; exit 2; }
@@ -74,7 +78,7 @@ kubernetes=
 for name in "${rows[@]}"; do
     dir=$work/$name
     mkdir "$dir"
-    if [[ $name == kubernetes-* && -z $kubernetes ]]; then
+    if [[ $name == @(kubernetes-*|apiserver) && -z $kubernetes ]]; then
         kubernetes=$(tests/kubernetes/build.sh)
         print_columns 'fault under Kubernetes'
     fi

@@ -2,12 +2,16 @@
 
 missed=0
 
-# Prints and keeps a row of the table: what, measured, the relation, the target, the unit.
+# Prints and keeps a row of the table: what, measured, the relation, the target, the unit. The relation `none` means no target.
 row() {
-    local verdict=met
-    awk "BEGIN { exit !($2 $3 $4) }" || { verdict=MISSED; missed=1; }
+    local verdict=met target="$3 $4 $5"
+    if [ "$3" = none ]; then
+        verdict='' target=''
+    else
+        awk "BEGIN { exit !($2 $3 $4) }" || { verdict=MISSED; missed=1; }
+    fi
     local line
-    printf -v line '| %-58s | %9s | %s %-6s | %-6s |' "$1" "$2 $5" "$3" "$4 $5" "$verdict"
+    printf -v line '| %-58s | %9s | %-9s | %-6s |' "$1" "$2 $5" "$target" "$verdict"
     echo "$line"
     benches/update-rows.sh "$table" < <(tr -s ' ' <<<"$line")
 }

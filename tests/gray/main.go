@@ -1,4 +1,4 @@
-// Command gray measures one row of docs/reference/benchmarks/gray-failures.md.
+// Command gray measures one row of docs/reference/benchmarks/gray-failures.md or wan.md.
 //
 // It prints a fault as a row of a Markdown table, and other scenarios in the format of members.PrintRow. Any error is
 // fatal: benches/gray-failures.sh runs the program in new network and mount namespaces, and thaws the disks afterwards.
@@ -22,7 +22,9 @@ var (
 	etcd     = flag.String("etcd", "", "etcd's binary; without it, only Orrery is measured")
 	dir      = flag.String("dir", "", "an empty directory for disks and namespaces")
 	logs     = flag.String("logs", "", "the directory for the members' logs, instead of -dir")
-	loadTime = flag.Duration("load-time", 10*time.Minute, "the duration of the saturating load")
+	loadTime = flag.Duration("load-time", 0, "the duration of the rows overload and packet-loss, instead of the page's")
+	page     = flag.String("page", "gray-failures", "the page whose rows are meant: gray-failures or wan")
+	rounds   = flag.Int("rounds", 20, "how often a region is lost")
 
 	kubernetesBinaries = flag.String("kubernetes", "", "the directory of Kubernetes' programs, for the rows that need them")
 )
@@ -35,11 +37,14 @@ type row struct {
 }
 
 func allRows() (rows []row) {
+	if *page == "wan" {
+		return wanRows()
+	}
 	for _, f := range faults {
 		rows = append(rows, row{name: f.name, compare: f.run})
 	}
 	rows = append(rows, row{name: "apply-hung", scenario: hangApply},
-		row{name: "overload", scenario: func(c *cluster) { overload(c, *loadTime) }})
+		row{name: "overload", scenario: func(c *cluster) { overload(c, cmp.Or(*loadTime, 10*time.Minute)) }})
 	for _, f := range kubernetesFaults {
 		rows = append(rows, row{name: f.name, compare: f.runKubernetes})
 	}

@@ -29,6 +29,8 @@ type impairment struct {
 	// loss is the probability that a packet is dropped.
 	loss  float64
 	delay time.Duration
+	// Each packet is delayed by up to this much more. Packets keep their order.
+	jitter time.Duration
 	// bytesPerSecond is unlimited if zero.
 	bytesPerSecond int
 }
@@ -150,7 +152,7 @@ func (l *link) send(bytes []byte, now time.Time) {
 		l.busyUntil = now.Add(wait)
 	}
 	select {
-	case l.packets <- packet{append([]byte(nil), bytes...), now.Add(wait + how.delay)}:
+	case l.packets <- packet{append([]byte(nil), bytes...), now.Add(wait + how.delay + rand.N(how.jitter+1))}:
 	default:
 	}
 }

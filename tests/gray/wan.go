@@ -1,0 +1,172 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log"
+	"slices"
+	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"orrery.invalid/tests/members"
+)
+
+// The default regions of `orrery up`, and their round trips in milliseconds.
+var (
+	regionNames = [size]string{"eastus", "westeurope", "japaneast"}
+	roundTrips  = [size][size]time.Duration{{0, 84, 158}, {84, 0, 226}, {158, 226, 0}}
+)
+
+const (
+	// Two of the longest round trips, plus 10 ms.
+	writeTargetMs = 462
+	readTargetMs  = 10
+	// Orrery derives its timing from the round trips of the first seconds.
+	timingTime = 15 * time.Second
+)
+
+func wanRows() (rows []row) {
+	for _, mode := range []string{"read-index", "leader-lease", "commit-wait"} {
+		rows = append(rows,
+			row{name: "latency-" + mode, scenario: func(c *cluster) { measureLatency(c, mode) }},
+			row{name: "lost-" + mode, scenario: func(c *cluster) { loseRegion(c, mode) }})
+	}
+	return append(rows, row{name: "packet-loss", scenario: losePackets}, row{name: "apiserver", scenario: compareAPIServers})
+}
+
+// setDistances gives all links their delay, and otherwise the given impairment.
+func (n *network) setDistances(how impairment) {
+	for from := range size {
+		for to := range size {
+			how.delay = roundTrips[from][to] * time.Millisecond / 2
+			n.impair(from, to, how)
+		}
+	}
+}
+
+// startRegions returns a client in each region, with the leader in the first. An empty mode means etcd.
+func (c *cluster) startRegions(mode string) (clients []*clientv3.Client) {
+	c.network.setDistances(impairment{})
+	if mode == "" {
+		check(c.Start("--heartbeat-interval=250", "--election-timeout=2500"))
+	} else {
+		check(c.Start("--clock-error-bound=1ms"))
+		time.Sleep(timingTime)
+		run("", c.server, "read-mode", "set", mode, "--endpoints", c.Members[0].URL())
+	}
+	for at := range size {
+		clients = append(clients, c.connect(at))
+	}
+	c.leadFromFirst(clients)
+	return clients
+}
+
+func (c *cluster) leadFromFirst(clients []*clientv3.Client) {
+	first := retry(func(ctx context.Context) (*clientv3.GetResponse, error) { return clients[0].Get(ctx, key) })
+	retry(func(ctx context.Context) (*clientv3.MoveLeaderResponse, error) {
+		c.findRoles()
+		return clients[c.leader].MoveLeader(ctx, first.Header.MemberId)
+	})
+	time.Sleep(3 * time.Second)
+}
+
+// regionalLoad spreads 100 puts and 100 linearizable gets per second over the clients, while during runs. It returns
+// each client's requests, and all of them.
+func regionalLoad(clients []*clientv3.Client, during func()) (byClient [size][]request, all history) {
+	requesting, stop := context.WithCancel(context.Background())
+	var mutex sync.Mutex
+	epoch := time.Now()
+	go func() {
+		defer stop()
+		during()
+		all.end = time.Since(epoch)
+	}()
+	delay := atRate(requesting, 5*time.Millisecond, func(n int) {
+		ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
+		defer cancel()
+		at, r := n/2%len(clients), request{kind: []string{"put", "get"}[n%2], start: time.Since(epoch)}
+		if r.kind == "get" {
+			_, r.err = clients[at].Get(ctx, key)
+		} else if response, err := clients[at].Put(ctx, key, randomValue(256)); err == nil {
+			r.revision = response.Header.Revision
+		} else {
+			r.err = err
+		}
+		mutex.Lock()
+		defer mutex.Unlock()
+		r.end = time.Since(epoch)
+		byClient[at], all.requests = append(byClient[at], r), append(all.requests, r)
+	})
+	r := all.summarize(0)
+	log.Printf("write gap %s s; requests were sent up to %v late%s", seconds(r.writeGap), delay.Round(time.Millisecond), r.failureLines())
+	return byClient, all
+}
+
+func p99Ms(requests []request, kind string) string {
+	var latencies []time.Duration
+	for _, r := range requests {
+		if r.kind == kind {
+			latencies = append(latencies, r.end-r.start)
+		}
+	}
+	return fmt.Sprintf("%.1f", members.P99(latencies).Seconds()*1000)
+}
+
+// printFigure prints a row that is compared with limit only if it has a target.
+func printFigure(what string, value any, unit string, hasTarget bool, limit any) {
+	if hasTarget {
+		members.PrintRow(what, value, "<", limit, unit)
+	} else {
+		members.PrintRow(what, value, "none", 0, unit)
+	}
+}
+
+func measureLatency(c *cluster, mode string) {
+	defer c.close()
+	byRegion, all := regionalLoad(c.startRegions(mode), func() { time.Sleep(time.Minute) })
+	for at, requests := range byRegion {
+		what := fmt.Sprintf("latency-%s: %s, p99 of ", mode, regionNames[at])
+		isLocal := mode == "commit-wait" || mode == "leader-lease" && at == 0
+		printFigure(what+"reads", p99Ms(requests, "get"), "ms", isLocal, readTargetMs)
+		printFigure(what+"writes", p99Ms(requests, "put"), "ms", mode == "commit-wait", writeTargetMs)
+	}
+	members.PrintRow("latency-"+mode+": failed", all.summarize(0).failed, "<=", 0, "requests")
+}
+
+// loseRegion drops all peer packets of the leader, and measures the clients of the other regions.
+func loseRegion(c *cluster, mode string) {
+	defer c.close()
+	clients, failed := c.startRegions(mode), 0
+	var gaps []float64
+	for range *rounds {
+		_, all := regionalLoad(clients[1:], func() {
+			time.Sleep(2 * time.Second)
+			c.network.impairMember(0, down)
+			time.Sleep(4 * time.Second)
+		})
+		r := all.summarize(0)
+		gaps, failed = append(gaps, r.writeGap.Seconds()), failed+r.failed
+		c.network.setDistances(impairment{})
+		c.leadFromFirst(clients)
+	}
+	what := "lost-" + mode + ": "
+	printFigure(what+"median write gap", fmt.Sprintf("%.2f", members.Median(gaps)), "s", mode == "read-index", 1)
+	printFigure(what+"longest write gap", fmt.Sprintf("%.2f", slices.Max(gaps)), "s", false, nil)
+	members.PrintRow(what+"failed", failed, "<=", 0, "requests")
+}
+
+func losePackets(c *cluster) {
+	defer c.close()
+	clients := c.startRegions("read-index")
+	term := func() uint64 {
+		return retry(func(ctx context.Context) (*clientv3.PutResponse, error) { return clients[0].Put(ctx, key, "") }).Header.RaftTerm
+	}
+	before := term()
+	c.network.setDistances(impairment{loss: 0.01, jitter: 20 * time.Millisecond})
+	_, all := regionalLoad(clients, func() { time.Sleep(cmp.Or(*loadTime, 30*time.Minute)) })
+	members.PrintRow("packet-loss: elections", term()-before, "<=", 0, "terms")
+	printFigure("packet-loss: failed", all.summarize(0).failed, "requests", false, nil)
+}
