@@ -17,7 +17,7 @@ pub trait Clocks: Send + Sync {
     /// Returns for how long the machine has been suspended since it booted.
     fn suspended(&self) -> Micros;
 
-    /// Returns the largest error of [`Clocks::wall`], or `None` if it is not synchronized.
+    /// Returns the largest error of [`Clocks::wall`], or `None` if no time daemon reports one.
     fn error_bound(&self) -> Option<Micros>;
 }
 
@@ -38,11 +38,10 @@ impl Clocks for SystemClocks {
     }
 
     fn error_bound(&self) -> Option<Micros> {
-        // SAFETY: `timex` consists of integers, for which zero is valid.
-        let mut state: libc::timex = unsafe { std::mem::zeroed() };
+        let mut state = empty_timex();
         // SAFETY: the pointer is valid for the call. With `modes` zero, the call changes nothing.
         let status = unsafe { libc::adjtimex(&raw mut state) };
-        synchronized_error(status, state.maxerror)
+        synchronized_error(status, &state)
     }
 }
 
@@ -51,10 +50,21 @@ fn read(clock: ClockId) -> Micros {
     time.tv_sec() * 1_000_000 + time.tv_nsec() / 1000
 }
 
-/// Interprets the result of `adjtimex`. During a leap second, the time is ambiguous.
-fn synchronized_error(status: libc::c_int, max_error: Micros) -> Option<Micros> {
-    matches!(status, libc::TIME_OK | libc::TIME_INS | libc::TIME_DEL | libc::TIME_WAIT)
-        .then_some(max_error)
+fn empty_timex() -> libc::timex {
+    // SAFETY: `timex` consists of integers, for which zero is valid.
+    unsafe { std::mem::zeroed() }
+}
+
+/// Interprets the result of `adjtimex`.
+fn synchronized_error(status: libc::c_int, state: &libc::timex) -> Option<Micros> {
+    // During a leap second, the time is ambiguous.
+    let is_synchronized =
+        matches!(status, libc::TIME_OK | libc::TIME_INS | libc::TIME_DEL | libc::TIME_WAIT);
+    // systemd-timesyncd resets both errors to zero, however wrong the clock is.
+    let is_measured = state.status & libc::STA_PLL == 0 || state.esterror != 0;
+    let per_microsecond = if state.status & libc::STA_NANO == 0 { 1 } else { 1000 };
+    let uncorrected = state.offset.abs() / per_microsecond;
+    (is_synchronized && is_measured).then_some(state.maxerror + uncorrected)
 }
 
 #[cfg(test)]
@@ -62,8 +72,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bound_needs_a_synchronized_clock() {
+    fn bound_needs_a_daemon_that_measures_it() {
+        let mut state = empty_timex();
+        state.maxerror = 700;
         let statuses = [libc::TIME_OK, libc::TIME_ERROR, libc::TIME_OOP, -1];
-        assert_eq!(statuses.map(|s| synchronized_error(s, 700)), [Some(700), None, None, None]);
+        assert_eq!(statuses.map(|s| synchronized_error(s, &state)), [Some(700), None, None, None]);
+        (state.status, state.offset) = (libc::STA_PLL | libc::STA_NANO, -2_000_000);
+        assert_eq!(synchronized_error(libc::TIME_OK, &state), None);
+        state.esterror = 30;
+        assert_eq!(synchronized_error(libc::TIME_OK, &state), Some(2700));
     }
 }

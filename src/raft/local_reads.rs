@@ -64,7 +64,7 @@ impl LocalReads {
     }
 
     fn new(clocks: Arc<dyn Clocks>, error_bound: Duration, run: u64) -> Arc<LocalReads> {
-        let bound = (!error_bound.is_zero()).then(|| micros(error_bound));
+        let bound = (!error_bound.is_zero()).then(|| micros(error_bound).max(1));
         Arc::new(LocalReads {
             mode: watch::Sender::default(),
             clock: CheckedClock::new(clocks, bound, run),

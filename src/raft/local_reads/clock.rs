@@ -32,7 +32,9 @@ pub(super) enum Fallback {
     Stepped,
     #[error("its machine was suspended")]
     Suspended,
-    #[error("its clock's error bound is unknown, because the kernel reports it as unsynchronized")]
+    #[error(
+        "its clock's error bound is unknown, because no time daemon such as chrony reports one"
+    )]
     BoundUnknown,
     #[error("its clock's error bound exceeds {} ms", ERROR_MAX / MILLISECOND)]
     BoundTooLarge,
