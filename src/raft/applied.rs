@@ -24,6 +24,8 @@ pub struct ApplyProgress(Arc<(Mutex<Inner>, TermIndex, RevisionTimeIndex)>);
 struct Inner {
     /// The applied index; `None` before the first entry.
     index: Option<u64>,
+    /// See [`ApplyProgress::changed_index`].
+    changed: u64,
     /// Nothing more will be applied.
     closed: bool,
     /// Keyed by target index. Bounded by the number of concurrently admitted requests.
@@ -34,6 +36,26 @@ impl ApplyProgress {
     /// Returns the applied index, or 0 if nothing has been applied.
     pub fn index(&self) -> u64 {
         self.lock().index.unwrap_or(0)
+    }
+
+    /// Like [`ApplyProgress::index`], but ignores batches that have only closed timestamps, and so
+    /// stands still while the cluster is idle in every read mode.
+    pub fn changed_index(&self) -> u64 {
+        self.lock().changed
+    }
+
+    /// Waits until [`ApplyProgress::changed_index`] exceeds `index`.
+    ///
+    /// # Errors
+    /// Fails if the member is stopping.
+    pub async fn wait_for_change(&self, index: u64) -> Result<(), oneshot::error::RecvError> {
+        loop {
+            let applied = self.index();
+            if self.changed_index() > index {
+                return Ok(());
+            }
+            self.wait(applied + 1).await?;
+        }
     }
 
     /// Returns the terms of the applied entries.
@@ -85,6 +107,12 @@ impl ApplyProgress {
     }
 
     pub fn advance(&self, index: u64) {
+        self.lock().changed = index;
+        self.advance_unchanged(index);
+    }
+
+    /// Advances over closed timestamps.
+    pub(crate) fn advance_unchanged(&self, index: u64) {
         let ready = {
             let mut inner = self.lock();
             inner.index = Some(index);

@@ -52,7 +52,7 @@ use super::{
     traces::EntryTraces,
 };
 use base::{
-    proto::command::Command,
+    proto::command::{Command, command::Operation},
     telemetry::METRICS,
     types::{Format, LogId, MemberId, Revision},
 };
@@ -198,6 +198,7 @@ impl Applier {
         let kinds: Vec<(LogId, EntryType)> = kinds.collect();
         let times: Vec<EntryTime> = entries.iter().map(entry_time).collect();
         let start = Instant::now();
+        let is_idle = entries.iter().all(is_closed_timestamp);
         let timer = ApplyTimer::begin(&entries);
         let mut applied = self.machine.apply(entries).map_err(io::Error::other)?;
         debug_assert_eq!(self.machine.position().applied, Some(last), "invariant 2");
@@ -220,7 +221,10 @@ impl Applier {
             self.gaps != GapPolicy::Reject || self.applied.index() < last.index.max(1),
             "invariant 5: the applied index advances last"
         );
-        self.applied.advance(last.index);
+        match is_idle {
+            true => self.applied.advance_unchanged(last.index),
+            false => self.applied.advance(last.index),
+        }
         Ok(())
     }
 
@@ -321,6 +325,13 @@ fn check_contiguous(applied: Option<LogId>, entries: &[state_machine::Entry]) ->
         prev = Some(entry.id.index);
     }
     Ok(())
+}
+
+fn is_closed_timestamp(entry: &state_machine::Entry) -> bool {
+    matches!(
+        entry.payload,
+        Payload::Command(Command { operation: Some(Operation::ClosedTimestamp(_)), .. })
+    )
 }
 
 fn entry_time(entry: &state_machine::Entry) -> EntryTime {

@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl Backup {
     /// Runs while this member leads.
     pub(super) async fn record_idle_time(&self) -> Infallible {
-        let applied = || self.ctx.raft.applied().index();
+        let applied = || self.ctx.raft.applied().changed_index();
         let (mut index, mut since) = (applied(), Instant::now());
         loop {
             sleep(POLL_INTERVAL).await;

@@ -86,7 +86,7 @@ impl Uploader<'_> {
         }
         if after.index >= cursor.applied.index {
             sleep_until(cursor.due).await;
-            let applied = raft.applied().wait(after.index + 1).await;
+            let applied = raft.applied().wait_for_change(after.index).await;
             applied.map_err(|_| Error::Unreachable("the member is stopping".to_owned()))?;
             cursor.applied = self.backup.marked_snapshot()?.1;
             cursor.due = Instant::now() + TICK;

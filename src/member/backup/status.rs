@@ -29,7 +29,7 @@ impl Backup {
         let raft = &self.ctx.raft;
         while !raft.is_stopped() {
             self.progress.send_if_modified(|progress| {
-                let (applied, pending) = (raft.applied().index(), &mut progress.pending);
+                let (applied, pending) = (raft.applied().changed_index(), &mut progress.pending);
                 let is_full = pending.len() == PENDING_MAX;
                 match pending.back_mut() {
                     Some((last, _)) if is_full || *last == applied => *last = applied,

@@ -16,7 +16,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tracing::info;
 
-use super::{Applier, BATCH_BYTES_MAX, Job, decode_command, inline::InlineApplier};
+use super::{
+    Applier, BATCH_BYTES_MAX, Job, decode_command, inline::InlineApplier, is_closed_timestamp,
+};
 use crate::{
     LocalReads,
     formats::Formats,
@@ -28,7 +30,6 @@ use crate::{
         log_id_to_open,
     },
 };
-use base::proto::command::{Command, command::Operation};
 use raft_log::Log;
 use state_machine::Payload;
 use storage::{Position, Storage};
@@ -241,13 +242,6 @@ pub(crate) fn position_to_open(
         ),
     };
     Ok((position.applied.map(log_id_to_open), membership))
-}
-
-fn is_closed_timestamp(entry: &state_machine::Entry) -> bool {
-    matches!(
-        entry.payload,
-        Payload::Command(Command { operation: Some(Operation::ClosedTimestamp(_)), .. })
-    )
 }
 
 fn decode_open(entry: OpenEntry, formats: &Formats) -> io::Result<state_machine::Entry> {

@@ -1,6 +1,6 @@
 //! `orrery read-mode` against real members.
 
-use std::cell::Cell;
+use std::{cell::Cell, fs, path::Path, time::Duration};
 
 use super::listed::{Listed, until};
 
@@ -64,4 +64,29 @@ async fn first_change_needs_all_members_and_a_fallback_names_its_cause() {
     listed.put(0, "after").await;
     assert_eq!(listed.keys(1, "after").await.1, ["after"]);
     listed.succeeds("read-mode set read-index").await;
+}
+
+fn count_files(dir: &Path) -> usize {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    entries.map(|path| if path.is_dir() { count_files(&path) } else { 1 }).sum()
+}
+
+#[tokio::test]
+async fn closed_timestamps_alone_cause_no_upload() {
+    let mut listed = Listed::prepare(1, 1);
+    listed.set_backup_flags(&["--clock-error-bound=1ms"]);
+    listed.cluster.restart(&[0]).await.unwrap();
+    listed.succeeds("read-mode set commit-wait").await;
+    let objects = || count_files(&listed.path("backup"));
+    let index = async || listed.cluster.client(0).await.status().await.unwrap().raft_index();
+    let idle = until("20 entries without an upload", async || {
+        let before = (objects(), index().await);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let after = (objects(), index().await);
+        let is_idle = after.0 == before.0 && after.1 >= before.1 + 20;
+        is_idle.then_some(after.0).ok_or(format!("{before:?}, then {after:?}"))
+    })
+    .await;
+    listed.put(0, "k").await;
+    until("an upload", async || (objects() > idle).then_some(()).ok_or(String::new())).await;
 }
