@@ -157,9 +157,10 @@ fn rows(html: &mut String, summary: &Summary) {
         Column::Number("p99"),
         Column::Number("max"),
     ];
+    let aggregate = format!("<em>{} regions</em>", summary.run.aggregate());
     let cells = summary.rows.iter().map(|row| {
         vec![
-            row.region.as_deref().map_or("<em>surviving regions</em>".to_owned(), escape),
+            row.region.as_deref().map_or(aggregate.clone(), escape),
             row.act.to_string(),
             grouped(row.tally.done),
             grouped(row.tally.failed),
@@ -272,7 +273,7 @@ fn violations(html: &mut String, summary: &Summary) {
 /// Renders the methodology section.
 fn methodology(html: &mut String, summary: &Summary) {
     let bound = Unit::Latency.format(summary.run.max_staleness_ms as f64 / 1000.0);
-    let setup = match summary.run.round_trips_ms.is_empty() {
+    let setup = match summary.run.is_remote() {
         true => "All clients ran on one host, so latency includes its distance from each region.",
         false => {
             "All regions run on one machine and share its CPUs and disk; the delays in the \

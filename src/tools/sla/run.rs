@@ -56,6 +56,18 @@ pub(crate) struct Fault {
     pub(crate) lost_regions: Vec<String>,
 }
 
+impl Run {
+    /// Returns whether the cluster was given by its endpoints, so that its faults are unknown.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.round_trips_ms.is_empty()
+    }
+
+    /// Says which regions the aggregate rows cover.
+    pub(crate) fn aggregate(&self) -> &'static str {
+        if self.is_remote() { "all" } else { "surviving" }
+    }
+}
+
 impl Fault {
     /// Returns a label such as "region lost: eastus".
     pub(crate) fn name(&self) -> String {

@@ -35,6 +35,8 @@ pub(crate) struct Summary {
     pub(crate) faults: Vec<Effect>,
     /// One row per fault kind and operation.
     pub(crate) gaps: Vec<Gaps>,
+    /// The longest time of the whole run in which no write succeeded, in seconds.
+    pub(crate) longest_write_gap: Option<f64>,
     /// Results per consistency level.
     pub(crate) consistency: Vec<LevelStats>,
     /// The earliest violations.
@@ -120,7 +122,10 @@ impl Summary {
         let mut faults: Vec<Effect> = run.faults.iter().map(effect).collect();
         attribute_losses(&mut faults, &run.lost_at);
         let (rows, gaps) = (rows(history), gaps(&faults));
-        Summary { run: run.clone(), rows, faults, gaps, consistency, violations }
+        let writes = successes.iter().find(|(act, _)| *act == Op::Write);
+        let longest_write_gap =
+            writes.map(|(_, ended)| longest_gap(ended, (0, end), end) as f64 / NANOS as f64);
+        Summary { run: run.clone(), rows, faults, gaps, longest_write_gap, consistency, violations }
     }
 
     /// Returns whether every read met its level and every acknowledged write was found.

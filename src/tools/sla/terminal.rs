@@ -63,7 +63,7 @@ impl Progress {
 pub(super) fn table(summary: &Summary) -> String {
     let rows = summary.rows.iter().map(|row| {
         [
-            row.region.clone().unwrap_or_else(|| "(surviving)".to_owned()),
+            row.region.clone().unwrap_or_else(|| format!("({})", summary.run.aggregate())),
             row.act.to_string(),
             row.tally.done.to_string(),
             row.tally.failed.to_string(),

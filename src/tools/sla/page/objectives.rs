@@ -40,7 +40,10 @@ const OBJECTIVES: [Objective; 11] = [
     Objective {
         name: "Longest write outage across all faults (RTO)",
         published: "up to an hour or more",
-        measured: |summary| longest(summary, Op::Write),
+        measured: |summary| match summary.run.is_remote() {
+            true => summary.longest_write_gap.map(|gap| Unit::Latency.format(gap)),
+            false => longest(summary, Op::Write),
+        },
     },
     Objective {
         name: "Acknowledged writes lost (RPO)",
@@ -106,10 +109,11 @@ pub(crate) fn rows(runs: &[&Summary]) -> Vec<Vec<String>> {
 pub(super) fn write(html: &mut String, summary: &Summary, other: Option<&Summary>) {
     let _ = writeln!(
         html,
-        "<h2>Objectives</h2>\n<p class=\"soft\">For clients in surviving regions, with \
+        "<h2>Objectives</h2>\n<p class=\"soft\">For clients in {} regions, with \
          availability computed by {}. The Cosmos DB column shows its published, refund-backed \
          hourly figures for several regions with one write region; the other columns were \
          measured.</p>",
+        summary.run.aggregate(),
         if is_long(summary) { "hours" } else { "minutes" }
     );
     let runs: Vec<&Summary> = std::iter::once(summary).chain(other).collect();

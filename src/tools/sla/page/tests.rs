@@ -89,3 +89,12 @@ fn percent_never_rounds_up_to_100() {
     assert_eq!(percent(99.999_9), "99.999 %");
     assert_eq!(percent(100.0), "100 %");
 }
+
+#[test]
+fn remote_run_reports_an_outage_without_a_known_fault() {
+    let run = Run { round_trips_ms: Vec::new(), faults: Vec::new(), ..run("east") };
+    let probes = [10, 47].map(|second| probe(Op::Write, second, Outcome::Done, second)).to_vec();
+    let history = History { run, probes };
+    check(&history, None, ">37 s<");
+    check(&history, None, "<em>all regions</em>");
+}
