@@ -452,3 +452,14 @@ groups:
           description: >-
             {{ $labels.instance }} still uses its earlier certificates, and could not restart.
           runbook: docs/recover/troubleshooting.md#orrerytlsreloadfailing
+
+      - alert: orreryReadModeFallback
+        expr: orrery_read_mode_fallback{job=~".*(etcd|orrery).*"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member of {{ $labels.job }} cannot use the read mode.
+          description: >-
+            {{ $labels.instance }} falls back to the read index, so its reads are slower.
+          runbook: docs/recover/troubleshooting.md#orreryreadmodefallback

@@ -63,6 +63,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
     setup.flags.push("--metrics=extensive".to_owned());
     // Keep the leader despite CPU contention. Another test covers elections.
     setup.flags.push("--election-timeout=10000".to_owned());
+    setup.flags.push("--clock-error-bound=1s".to_owned());
     let files = certificates::PeerFiles::new(&mut setup);
     let mut cluster = setup.start().await;
     let prometheus = Prometheus::start(&binary, &cluster).await;
@@ -89,6 +90,9 @@ async fn alerts_and_dashboard_work_on_real_members() {
     }
     load.abort();
 
+    let set = ["read-mode", "set", "commit-wait", "--endpoints", &cluster.endpoints().join(",")];
+    assert!(Command::new(testkit::orrery()).args(set).output().unwrap().status.success());
+    prometheus.wait_firing(&["orreryReadModeFallback"]).await;
     files.check_alerts(&prometheus).await;
     let follower = (cluster.leader().await + 1) % 3;
     cluster.kill(&[follower]);
