@@ -2,6 +2,7 @@ package interop
 
 import (
 	"encoding/json"
+	"fmt"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -11,14 +12,13 @@ import (
 func TestSLAMeasuresAnyClusterUnderItsOwnPrefix(t *testing.T) {
 	onEach(t, func(t *testing.T, binary string) {
 		c := startClusterOf(t, binary, 3, "--bcrypt-cost=4")
-		at := c.Endpoints()
+		at, down := c.Endpoints(), (c.leader()+1)%3
 		for _, line := range []string{
 			"put probes/kept 1", "user add root:r", "user grant-role root root", "user add prober:p", "role add probers",
 			"role grant-permission probers readwrite probes/ --prefix", "user grant-role prober probers", "auth enable",
 		} {
 			etcdctl(t, at, "", strings.Fields(line)...)
 		}
-		down := (c.leader() + 1) % 3
 		c.Members[down].Kill()
 		up := []string{at[(down+1)%3], at[(down+2)%3]}
 		sla := func(flags ...string) *exec.Cmd {
@@ -45,7 +45,7 @@ func TestSLAMeasuresAnyClusterUnderItsOwnPrefix(t *testing.T) {
 				shares[row.Region] = row.SuccessPercent
 			}
 		}
-		expect(t, "successful requests", shares, map[string]float64{"up": 100, "down": 0})
+		expect(t, "successful requests", fmt.Sprint(shares), "map[down:0 up:100]")
 		expect(t, "keys", strings.TrimSpace(etcdctl(t, up, "", "get", "", "--prefix", "--keys-only", "--user=root:r")), "probes/kept")
 	})
 }
