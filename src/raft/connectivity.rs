@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use prost::Message;
 use tokio::time::Instant;
 
 use super::{Raft, transport::LinkState};
@@ -16,9 +15,7 @@ impl Raft {
         id: MemberId,
         request: peer::request::Request,
     ) -> Option<peer::reply::Reply> {
-        let request = peer::Request { request: Some(request) }.encode_to_vec().into();
-        let reply = self.0.peers.call(id, request, self.timing().election).await.ok()?;
-        peer::Reply::decode(reply).ok()?.reply
+        self.0.peers.call_typed(id, request, self.timing().election).await.ok()
     }
 
     /// Returns whether the peer has been connected for at least `duration`.

@@ -17,7 +17,6 @@ use std::{
 };
 
 use futures::future::join_all;
-use prost::Message;
 use tokio::time::{Instant, sleep};
 use tracing::error;
 
@@ -27,7 +26,7 @@ use super::{
     message::{AppendRequest, RemoteError},
 };
 use base::{
-    proto::peer::{History, ProcessStart, Reply, Request, reply, request},
+    proto::peer::{History, ProcessStart, reply, request},
     sync::watch,
     types::{LogId, MemberId, Vote},
 };
@@ -170,12 +169,10 @@ impl HistoryCheck {
         let connection = self.0.peers.connected(peer);
         let exchanged_on = self.records().get(&peer).and_then(|record| record.exchanged_on);
         if connection.is_none() || exchanged_on != connection {
-            let request = Request { request: Some(request::Request::History(self.evidence(peer))) };
-            match self.0.peers.call(peer, request.encode_to_vec().into(), timeout).await {
-                Ok(resp) => match Reply::decode(resp).ok().and_then(|resp| resp.reply) {
-                    Some(reply::Reply::History(history)) => self.receive(peer, history),
-                    _ => return Err(PeerError::WrongReply),
-                },
+            let request = request::Request::History(self.evidence(peer));
+            match self.0.peers.call_typed(peer, request, timeout).await {
+                Ok(reply::Reply::History(history)) => self.receive(peer, history),
+                Ok(_) => return Err(PeerError::WrongReply),
                 // The peer runs an older release without this request.
                 Err(PeerError::Failed(_)) => (),
                 Err(error) => return Err(error),

@@ -24,6 +24,7 @@ mod replication;
 mod rtt;
 mod serve;
 mod snapshot;
+mod typed_call;
 mod wire;
 
 use std::{

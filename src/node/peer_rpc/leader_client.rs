@@ -109,7 +109,7 @@ impl LeaderClient {
             let resp = (self.local)(leader, request);
             tokio::time::timeout(timeout, resp).await.map_err(|_| LeaderError::Timeout)?
         } else {
-            match request::call_raw(self.raft.peers(), leader, request, timeout).await {
+            match self.raft.peers().call_typed(leader, request, timeout).await {
                 Ok(reply) => reply,
                 Err(error) if request::is_unsupported(&error) => {
                     return Q::if_unsupported().ok_or(LeaderError::NoLeader);

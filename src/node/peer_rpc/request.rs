@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use prost::Message;
-
 use base::{
     proto::{
         care::{AdminPeerReply, AdminPeerRequest},
@@ -15,8 +13,8 @@ use base::{
             LeaseRenew, LeaseRenewReply, LeaseTimeToLive, LeaseTimeToLiveReply, LeasesRenew,
             LeasesRenewReply, LogRequest, LogShared, LogSharedReply, MemberHealth,
             MemberHealthReply, MemberPromote, MemberPromoteReply, Propose, ProposeOnce,
-            ProposeReply, ReadIndex, ReadIndexReply, RegionLead, RegionLeadReply, Reply, Request,
-            TimingReply, TimingRequest, Versions, VersionsRequest, reply, request,
+            ProposeReply, ReadIndex, ReadIndexReply, RegionLead, RegionLeadReply, TimingReply,
+            TimingRequest, Versions, VersionsRequest, reply, request,
         },
         region::MemberLog,
         throughput::{UsageReply, UsageRequest},
@@ -132,19 +130,6 @@ pub async fn call<Q: PeerRequest>(
     req: Q,
     timeout: Duration,
 ) -> Result<Q::Response, PeerError> {
-    let reply = call_raw(peers, member, req.into_request(), timeout).await?;
+    let reply = peers.call_typed(member, req.into_request(), timeout).await?;
     Q::from_reply(reply).ok_or(PeerError::WrongReply)
-}
-
-/// Like `call`, but returns the untyped reply, which may be `NotLeader`.
-pub(crate) async fn call_raw(
-    peers: &Peers,
-    member: MemberId,
-    request: request::Request,
-    timeout: Duration,
-) -> Result<reply::Reply, PeerError> {
-    let request = Request { request: Some(request) };
-    let bytes = peers.call(member, request.encode_to_vec().into(), timeout).await?;
-    let reply = Reply::decode(bytes).ok().and_then(|reply| reply.reply);
-    reply.ok_or(PeerError::WrongReply)
 }

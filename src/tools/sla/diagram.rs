@@ -17,7 +17,7 @@ use super::{
 use base::types::Level;
 
 /// The style includes a background, so that the image is legible on any page.
-pub(super) const STYLE: &str = include_str!("diagram.css");
+const STYLE: &str = include_str!("diagram.css");
 
 const ROW: f64 = 13.0;
 /// Row pitch, and the extra space between regions.
@@ -116,7 +116,12 @@ pub(crate) fn svg(runs: &[(&History, &Summary)], width: Width) -> String {
     }
     axis(&mut body, &layout, bottom);
     let height = legend(&mut body, &layout, bottom + AXIS + LINE) + MARGIN;
-    let (width, title) = (layout.width, escape(&title(runs)));
+    document(&title(runs), (layout.width, height), &body)
+}
+
+/// Wraps `body` in an SVG document with the style sheet and a background. The size is in pixels.
+pub(super) fn document(title: &str, (width, height): (f64, f64), body: &str) -> String {
+    let title = escape(title);
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"run\" viewBox=\"0 0 {width} {height}\" \
          role=\"img\" aria-label=\"{title}\">\n<style>{STYLE}</style>\n<rect class=\"ground\" \

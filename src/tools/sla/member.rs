@@ -59,6 +59,5 @@ impl Member {
 }
 
 fn needs_login(status: &Status) -> bool {
-    use EtcdError::{AuthOldRevision, InvalidAuthToken, UserEmpty};
-    matches!(EtcdError::of(status), Some(InvalidAuthToken | AuthOldRevision | UserEmpty))
+    EtcdError::of(status).is_some_and(EtcdError::needs_login)
 }

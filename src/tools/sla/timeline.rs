@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use orrery_plot::markup::{escape, grouped, shorten};
 
 use super::{
-    diagram::STYLE,
+    diagram::document,
     probe::{Op, Probe},
     run::History,
     stats::{NANOS, Tally, nearest_rank},
@@ -57,14 +57,7 @@ pub(super) fn svg(runs: &[(&History, &Summary)]) -> String {
         }
     }
     let height = legend(&mut body, runs.first().map(|run| run.0), row_top(rows) + LINE) + 14.0;
-    format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"run\" viewBox=\"0 0 {WIDTH} {height}\" \
-         role=\"img\" aria-label=\"Latency and failed requests in each region\">\n\
-         <style>{STYLE}</style>\n<rect class=\"ground\" x=\"0.5\" y=\"0.5\" width=\"{}\" \
-         height=\"{}\" rx=\"8\"/>\n{body}</svg>\n",
-        WIDTH - 1.0,
-        height - 1.0,
-    )
+    document("Latency and failed requests in each region", (WIDTH, height), &body)
 }
 
 impl Column<'_> {
