@@ -86,10 +86,12 @@ impl CheckedClock {
         self.clocks.monotonic()
     }
 
-    /// Returns the time with the kernel's current bound, whether or not it can be used.
-    pub(super) fn sample(&self) -> ClockReading {
+    /// Returns the time with its current error bound, whether or not it can be used. Only commit
+    /// wait reads the kernel's bound, because a system call filter may kill the process for that.
+    pub(super) fn sample(&self, mode: ReadMode) -> ClockReading {
         let now = self.monotonic();
-        let bound = self.configured_bound.is_none().then(|| self.clocks.error_bound()).flatten();
+        let uses_kernel = mode == ReadMode::CommitWait && self.configured_bound.is_none();
+        let bound = uses_kernel.then(|| self.clocks.error_bound()).flatten();
         let mut state = lock(&self.state);
         state.kernel_bound = bound.map(|bound| (bound, now));
         self.read(&mut state)
@@ -165,6 +167,7 @@ mod tests {
         step: AtomicI64,
         suspended: AtomicI64,
         bound: AtomicI64,
+        bound_reads: AtomicI64,
     }
 
     impl Clocks for Manual {
@@ -181,7 +184,22 @@ mod tests {
         }
 
         fn error_bound(&self) -> Option<Micros> {
+            self.bound_reads.fetch_add(1, Relaxed);
             Some(self.bound.load(Relaxed)).filter(|bound| *bound > 0)
+        }
+    }
+
+    #[test]
+    fn only_commit_wait_without_a_configured_bound_reads_the_kernel_bound() {
+        for (mode, configured, reads) in [
+            (ReadMode::ReadIndex, None, 0),
+            (ReadMode::LeaderLease, None, 0),
+            (ReadMode::CommitWait, Some(MILLISECOND), 0),
+            (ReadMode::CommitWait, None, 1),
+        ] {
+            let clocks = Arc::new(Manual::default());
+            CheckedClock::new(clocks.clone(), configured, 0).sample(mode);
+            assert_eq!(clocks.bound_reads.load(Relaxed), reads, "{mode:?}, {configured:?}");
         }
     }
 
@@ -192,7 +210,7 @@ mod tests {
         let fault_after = |field: &AtomicI64, change| {
             field.fetch_add(change, Relaxed);
             let verdict = Verdict { has_quorum: true, fault: None };
-            clock.set_verdict(verdict, ReadMode::CommitWait, clock.sample());
+            clock.set_verdict(verdict, ReadMode::CommitWait, clock.sample(ReadMode::CommitWait));
             clock.check(ReadMode::CommitWait).err()
         };
         assert_eq!(fault_after(&clocks.bound, 0), Some(Fallback::BoundUnknown));

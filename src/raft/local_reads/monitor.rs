@@ -78,7 +78,8 @@ impl Raft {
 
     /// Answers another member's clock probe.
     pub fn clock_reading(&self) -> ClockReading {
-        self.0.reads.clock.sample()
+        let mode = *self.0.reads.mode.borrow();
+        self.0.reads.clock.sample(mode)
     }
 
     /// Returns the read mode, and whether this member can use it.
@@ -106,7 +107,7 @@ impl Raft {
                     check.record(voter, probe);
                 },
             }
-            let now = reads.clock.sample();
+            let now = reads.clock.sample(mode);
             reads.clock.set_verdict(check.verdict(&self.voters(), now), mode, now);
             lock(&reads.schedule).peer_error = check.largest_error();
             let fallback = reads.fallback(mode);
