@@ -61,7 +61,9 @@ fn synchronized_error(status: libc::c_int, state: &libc::timex) -> Option<Micros
     let is_synchronized =
         matches!(status, libc::TIME_OK | libc::TIME_INS | libc::TIME_DEL | libc::TIME_WAIT);
     // systemd-timesyncd resets both errors to zero, however wrong the clock is.
-    let is_measured = state.status & libc::STA_PLL == 0 || state.esterror != 0;
+    let is_reset = state.status & libc::STA_PLL != 0 && state.esterror == 0;
+    // phc2sys and OpenNTPD reset only the maximum error, which leaves it below the estimated one.
+    let is_measured = !is_reset && state.esterror <= state.maxerror;
     let per_microsecond = if state.status & libc::STA_NANO == 0 { 1 } else { 1000 };
     let uncorrected = state.offset.abs() / per_microsecond;
     (is_synchronized && is_measured).then_some(state.maxerror + uncorrected)
@@ -81,5 +83,15 @@ mod tests {
         assert_eq!(synchronized_error(libc::TIME_OK, &state), None);
         state.esterror = 30;
         assert_eq!(synchronized_error(libc::TIME_OK, &state), Some(2700));
+    }
+
+    #[test]
+    fn maximum_below_the_estimated_error_is_no_bound() {
+        let mut state = empty_timex();
+        // The estimate is the kernel's initial value.
+        (state.maxerror, state.esterror) = (500, 16_000_000);
+        assert_eq!(synchronized_error(libc::TIME_OK, &state), None);
+        state.esterror = 500;
+        assert_eq!(synchronized_error(libc::TIME_OK, &state), Some(500));
     }
 }
