@@ -336,6 +336,9 @@ fn is_closed_timestamp(entry: &state_machine::Entry) -> bool {
 
 fn entry_time(entry: &state_machine::Entry) -> EntryTime {
     match &entry.payload {
+        Payload::Command(command) if is_closed_timestamp(entry) => {
+            EntryTime::Idle(command.stamp.clone())
+        }
         Payload::Command(command) => EntryTime::Command(command.stamp.clone()),
         Payload::Blank | Payload::Membership(_) => EntryTime::Internal,
     }

@@ -27,6 +27,8 @@ pub struct RevisionTimeIndex(Mutex<Marks>);
 struct Marks {
     older: VecDeque<Mark>,
     recent: VecDeque<Mark>,
+    /// How many of the last marks have the same clock, and stand only for closed timestamps.
+    idle: usize,
 }
 
 /// The time information that an entry carries.
@@ -34,6 +36,8 @@ pub(super) enum EntryTime {
     /// Not a command; does not change client data.
     Internal,
     Command(Option<Box<Stamp>>),
+    /// A closed timestamp, which changes no data.
+    Idle(Option<Box<Stamp>>),
     /// Stands for all entries replaced by a snapshot.
     Unknown,
 }
@@ -44,11 +48,12 @@ impl RevisionTimeIndex {
         for (id, time, revision) in entries {
             let last = marks.recent.back().copied().unwrap_or_else(|| Mark::default().untimed());
             let next = Mark { revision: revision.get(), ..last.with_id(id) };
-            marks.push(match time {
-                EntryTime::Internal => next,
-                EntryTime::Command(stamp) => next.with_stamp(stamp.as_deref()),
-                EntryTime::Unknown => next.untimed(),
-            });
+            match time {
+                EntryTime::Internal => marks.push(next),
+                EntryTime::Command(stamp) => marks.push(next.with_stamp(stamp.as_deref())),
+                EntryTime::Idle(stamp) => marks.push_idle(next.with_stamp(stamp.as_deref())),
+                EntryTime::Unknown => marks.push(next.untimed()),
+            }
         }
     }
 
@@ -92,7 +97,25 @@ impl Marks {
         self.older.iter().chain(&self.recent)
     }
 
+    /// Keeps only the first and the last mark of an idle period, so that it displaces no writes.
+    fn push_idle(&mut self, mark: Mark) {
+        let last = self.recent.back().filter(|last| last.clock == mark.clock);
+        let idle = match last.map(|last| last.unix_ms == mark.unix_ms) {
+            None => 1,
+            // It takes the place of the last mark, which may be that of a write.
+            Some(true) => self.idle,
+            Some(false) if self.idle == 2 => {
+                self.recent.pop_back();
+                2
+            }
+            Some(false) => self.idle + 1,
+        };
+        self.push(mark);
+        self.idle = idle;
+    }
+
     fn push(&mut self, mark: Mark) {
+        self.idle = 0;
         self.recent.pop_back_if(|last| (last.unix_ms, last.clock) == (mark.unix_ms, mark.clock));
         if self.recent.len() == RECENT_MAX
             && let Some(oldest) = self.recent.pop_front()
@@ -135,6 +158,27 @@ mod tests {
         }
         assert_eq!([15, 25].map(|time| revision_at(&times, time)), [Some(2), None]);
         assert_eq!([3, 4].map(|revision| times.time_of(revision)), [Some(20), None]);
+    }
+
+    #[test]
+    fn closed_timestamps_displace_no_writes() {
+        let times = RevisionTimeIndex::default();
+        let clock = Some(Clock { process: 1, is_confirmed: true, ..Clock::default() });
+        let (mut index, mut revision) = (0, 1);
+        // Six hours, with a write in each, in the same millisecond as a closed timestamp.
+        for unix_ms in (0..6 * 3_600_000).step_by(50).map(|ms| ms + 1) {
+            let stamp = Some(Box::new(Stamp { unix_ms, clock }));
+            let write = (unix_ms % 3_600_000 == 1001).then(|| EntryTime::Command(stamp.clone()));
+            revision += i64::from(write.is_some());
+            for time in write.into_iter().chain([EntryTime::Idle(stamp)]) {
+                index += 1;
+                let id = LogId { term: 1, node: 1, index };
+                times.extend([(id, time, Revision::from_wire(revision).unwrap())]);
+            }
+        }
+        let revisions = [1000, 1001, 3_601_000, 3_601_001].map(|time| revision_at(&times, time));
+        assert_eq!(revisions, [1, 2, 2, 3].map(Some));
+        assert_eq!(times.time_of(3), Some(3_601_001));
     }
 
     #[test]
