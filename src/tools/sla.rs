@@ -18,6 +18,7 @@ mod terminal;
 mod timeline;
 
 use std::{
+    collections::BTreeSet,
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
@@ -203,11 +204,13 @@ fn probe(args: &Arguments) -> anyhow::Result<History> {
 
 impl Arguments {
     fn plan(&self, is_orrery: bool) -> anyhow::Result<Plan> {
-        let levels = match &self.levels {
+        let mut levels = match &self.levels {
             None if is_orrery => Level::ALL.into_iter().rev().collect(),
             None => ETCD_LEVELS.to_vec(),
             Some(Levels(levels)) => levels.clone(),
         };
+        let mut seen = BTreeSet::new();
+        levels.retain(|level| seen.insert(level.name()));
         if let Some(unknown) = levels.iter().find(|it| !is_orrery && !ETCD_LEVELS.contains(it)) {
             bail!("--levels {}: supported only by Orrery members", unknown.name());
         }

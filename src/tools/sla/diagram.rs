@@ -196,6 +196,8 @@ fn heading(svg: &mut String, summary: &Summary, layout: &Layout, top: f64) {
 fn region(svg: &mut String, history: &History, index: usize, layout: &Layout, mut top: f64) -> f64 {
     let name = history.run.regions.get(index).map(|region| region.name.as_str());
     let max_chars = ((layout.left - 8.0 * CHAR - MARGIN) / CHAR) as usize;
+    // Of a URL, the scheme would take the room of what tells it from the others.
+    let name = name.and_then(|name| name.rsplit("://").next());
     let name = escape(&shorten(name.unwrap_or_default(), max_chars));
     let _ = writeln!(svg, "<text x=\"{MARGIN}\" y=\"{}\">{name}</text>", top + 10.5);
     let length = history.run.seconds / WINDOWS;

@@ -48,8 +48,14 @@ pub(crate) fn html(
 fn details(html: &mut String, history: &History, summary: &Summary) {
     plots::availability(html, history);
     violations(html, summary);
-    faults(html, summary);
+    if !summary.run.is_remote() {
+        faults(html, summary);
+    }
     rows(html, summary);
+    for (error, count) in &summary.errors {
+        let _ =
+            writeln!(html, "<p>{} requests failed with: {}</p>", grouped(*count), escape(error));
+    }
 }
 
 fn title(summary: &Summary) -> String {
@@ -71,6 +77,7 @@ fn header(html: &mut String, summary: &Summary) {
         Unit::Latency.format(run.seconds.round()),
         Unit::Count.format(run.rate),
         match run.faults.len() {
+            0 if run.is_remote() => "faults unknown".to_owned(),
             0 => "no faults".to_owned(),
             1 => "1 fault".to_owned(),
             faults => format!("{faults} faults"),
@@ -91,6 +98,9 @@ fn header(html: &mut String, summary: &Summary) {
         grouped(reads),
         grouped(run.lost),
         match run.unread {
+            0 if summary.is_unchecked() => {
+                "; no write was acknowledged, so nothing was checked".to_owned()
+            }
             0 => String::new(),
             unread => format!("; {} keys could not be read at the end", grouped(unread)),
         }
@@ -280,12 +290,13 @@ fn methodology(html: &mut String, summary: &Summary) {
                   table above are simulated."
         }
     };
+    let denials = if summary.run.is_remote() { "" } else { "; client errors are excluded" };
     let _ = writeln!(
         html,
         "<h2>Methodology</h2>\n<p>Clients in each region query that region's members in an open \
          loop: a request is sent when it is due, its latency counts from then, and it is never \
-         retried. A request fails if it returns an error or takes more than 5 s; client errors \
-         are excluded. Availability is 100 % minus the mean error rate per minute (or hour), as \
+         retried. A request fails if it returns an error or takes more than 5 s{denials}. \
+         Availability is 100 % minus the mean error rate per minute (or hour), as \
          in the Cosmos DB SLA. P99 uses the nearest rank. Each writer writes counters to its own \
          keys, and every read is checked against the writes acknowledged before it; bounded reads \
          allow a staleness of {bound}. {setup}</p>"

@@ -231,11 +231,8 @@ impl Prober {
         // Set etcd's flag too; the exact level goes in the metadata.
         let serializable = matches!(level, Level::Prefix | Level::Eventual);
         let range = RangeRequest { key: key.into(), serializable, ..RangeRequest::default() };
-        let mut request = Request::new(range);
+        let mut request = with_level(range, level);
         let metadata = request.metadata_mut();
-        if level != Level::Strong {
-            metadata.insert("x-consistency", MetadataValue::from_static(level.name()));
-        }
         if level == Level::Bounded {
             let bound = self.plan.max_staleness.as_millis() as u64;
             metadata.insert("x-max-staleness-ms", bound.into());
@@ -250,6 +247,14 @@ impl Prober {
         // The list is always consistent, so poisoning can be ignored.
         self.probes.lock().unwrap_or_else(PoisonError::into_inner).push(probe);
     }
+}
+
+/// Asks for `level`. Only `latest-committed` is strong whatever the member's default is.
+fn with_level(range: RangeRequest, level: Level) -> Request<RangeRequest> {
+    let name = if level == Level::Strong { "latest-committed" } else { level.name() };
+    let mut request = Request::new(range);
+    request.metadata_mut().insert("x-consistency", MetadataValue::from_static(name));
+    request
 }
 
 /// Parses the counter from a value.
@@ -323,7 +328,9 @@ async fn read_page(member: &Member, keys: &Keys, first: usize) -> Option<Vec<Opt
         range_end: keys.name(until).into(),
         ..RangeRequest::default()
     };
-    let read = |connection| async move { KvClient::new(connection).range(range.clone()).await };
+    let read = |connection| async move {
+        KvClient::new(connection).range(with_level(range.clone(), Level::Strong)).await
+    };
     let resp = member.call(read).await.ok()?;
     let values: HashMap<&[u8], &[u8]> =
         resp.kvs.iter().map(|kv| (kv.key.as_ref(), kv.value.as_ref())).collect();

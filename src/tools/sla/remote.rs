@@ -46,7 +46,8 @@ impl FromStr for RegionEndpoints {
 }
 
 /// # Errors
-/// Fails before the run if no endpoint responds, or the user may not use the prefix.
+/// Fails before the run if no endpoint responds, they belong to different clusters, or the user
+/// may not use the prefix.
 pub(super) async fn probe(args: &Arguments) -> anyhow::Result<History> {
     let given = regions(args)?;
     let pools = given.iter().map(|region| connect(&args.connection, region));
@@ -56,7 +57,14 @@ pub(super) async fn probe(args: &Arguments) -> anyhow::Result<History> {
     // Deleting the empty range checks the permissions, and opens the connections.
     let checks = join_all(members.iter().map(|member| delete(member, &keys))).await;
     let urls = given.iter().flat_map(|region| &region.endpoints).map(|url| redact_url(url));
-    let errors = urls.zip(&checks).filter_map(|(url, it)| Some((url, it.as_ref().err()?)));
+    let results = Vec::from_iter(urls.zip(&checks));
+    let mut ids = results.iter().filter_map(|(url, it)| Some((url, it.as_ref().ok()?)));
+    if let Some((first, id)) = ids.next()
+        && let Some((other, _)) = ids.find(|(_, other)| *other != id)
+    {
+        bail!("{first} and {other} belong to different clusters; measure each in its own run");
+    }
+    let errors = results.iter().filter_map(|(url, it)| Some((url, it.as_ref().err()?)));
     let errors = Vec::from_iter(errors.map(|(url, error)| format!("{url}: {error}")));
     let Some(working) = checks.iter().position(Result::is_ok) else {
         bail!("cannot read and write under {}: {}", args.prefix, errors.join("; "));
@@ -102,8 +110,8 @@ fn connect(connection: &Connection, region: &RegionEndpoints) -> anyhow::Result<
     Ok(Arc::new(Endpoints::new(members.map_err(|failure| anyhow!(failure.message))?)))
 }
 
-/// Deletes the keys of this run.
-async fn delete(member: &Member, keys: &Keys) -> anyhow::Result<()> {
+/// Deletes the keys of this run, and returns the cluster's ID.
+async fn delete(member: &Member, keys: &Keys) -> anyhow::Result<u64> {
     let call = member.call(|connection| async move {
         let (key, end) = keys.range();
         // Before the run, `prev_kv` makes the server check the read permission too.
@@ -112,7 +120,8 @@ async fn delete(member: &Member, keys: &Keys) -> anyhow::Result<()> {
         KvClient::new(connection).delete_range(request).await
     });
     let result = timeout(TIMEOUT, call).await.context("timed out")?;
-    result.map(drop).map_err(|status| anyhow!(rpc_failure(status).message))
+    let response = result.map_err(|status| anyhow!(rpc_failure(status).message))?;
+    Ok(response.header.unwrap_or_default().cluster_id)
 }
 
 /// Returns whether the server is known to be Orrery, and its name for the report.

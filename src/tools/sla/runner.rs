@@ -1,6 +1,7 @@
 //! Runs probers in all regions concurrently, then checks for lost writes.
 
 use std::{
+    convert::Infallible,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -9,7 +10,7 @@ use anyhow::ensure;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
-    time::Instant,
+    time::{Instant, sleep},
 };
 
 use super::{
@@ -28,6 +29,9 @@ use crate::{
 
 /// Time allowed for the final read of all keys, while the cluster recovers.
 const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Longer than the final read of a healthy cluster takes.
+const FINAL_READ_NOTICE: Duration = Duration::from_secs(2);
 
 /// Probes a cluster of `orrery up`.
 pub(super) async fn probe_all(
@@ -75,6 +79,12 @@ pub(super) async fn measure(
     let progress = terminal::Progress::new(plan.duration, start, results.clone());
     let display = tokio::spawn(progress.show());
     let mut signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut interrupted = async || {
+        tokio::select! {
+            _ = signals.0.recv() => (),
+            _ = signals.1.recv() => (),
+        }
+    };
     // Waiting for the last responses does not count towards the run's duration.
     let mut elapsed = plan.duration;
     loop {
@@ -83,8 +93,7 @@ pub(super) async fn measure(
                 Some(result) => result?,
                 None => break,
             },
-            _ = signals.0.recv() => elapsed = elapsed.min(start.elapsed()),
-            _ = signals.1.recv() => elapsed = elapsed.min(start.elapsed()),
+            () = interrupted() => elapsed = elapsed.min(start.elapsed()),
         }
         stop.send_replace(elapsed < plan.duration);
     }
@@ -93,7 +102,11 @@ pub(super) async fn measure(
     let mut probes = std::mem::take(&mut *results.lock().unwrap_or_else(PoisonError::into_inner));
     probes.sort_by_key(|probe| probe.due);
     let members: Vec<Member> = pools.iter().flat_map(|pool| pool.members()).cloned().collect();
-    let last = prober::read_all(&members, keys, FINAL_READ_TIMEOUT).await;
+    let last = tokio::select! {
+        last = prober::read_all(&members, keys, FINAL_READ_TIMEOUT) => last,
+        () = interrupted() => vec![None; keys.count()],
+        never = explain_wait() => match never {},
+    };
     let lost_at = Registers::new(&probes, keys.count()).lost(&last);
     let run = Run {
         server: String::new(),
@@ -111,6 +124,13 @@ pub(super) async fn measure(
         keys: keys.count(),
     };
     Ok(History { run, probes })
+}
+
+/// Tells the user if the final read takes long.
+async fn explain_wait() -> Infallible {
+    sleep(FINAL_READ_NOTICE).await;
+    eprintln!("waiting up to {FINAL_READ_TIMEOUT:?} to check for lost writes; Ctrl-C skips that");
+    std::future::pending().await
 }
 
 /// Connects each region to its own members, or to all others if it has none.

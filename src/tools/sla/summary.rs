@@ -1,6 +1,6 @@
 //! Summary statistics of a run, shared by the terminal, HTML and JSON output.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 
@@ -26,6 +26,9 @@ pub(crate) const OBJECTIVE: u64 = 10_000_000;
 /// Maximum violations listed individually. All are counted.
 const LISTED_MAX: usize = 100;
 
+/// Maximum distinct errors listed.
+const ERRORS_MAX: usize = 3;
+
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Summary {
@@ -41,6 +44,8 @@ pub(crate) struct Summary {
     pub(crate) consistency: Vec<LevelStats>,
     /// The earliest violations.
     pub(crate) violations: Vec<Violation>,
+    /// The most frequent errors, each with its number of requests.
+    pub(crate) errors: Vec<(String, u64)>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -125,14 +130,31 @@ impl Summary {
         let writes = successes.iter().find(|(act, _)| *act == Op::Write);
         let longest_write_gap =
             writes.map(|(_, ended)| longest_gap(ended, (0, end), end) as f64 / NANOS as f64);
-        Summary { run: run.clone(), rows, faults, gaps, longest_write_gap, consistency, violations }
+        let (run, errors) = (run.clone(), frequent_errors(probes));
+        Summary { run, rows, faults, gaps, longest_write_gap, consistency, violations, errors }
+    }
+
+    /// Returns whether writes were sent and none was acknowledged, so that nothing was checked.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        let mut writes = self.rows.iter().filter(|row| row.act == Op::Write);
+        !self.errors.is_empty() && writes.all(|row| row.tally.done == 0)
     }
 
     /// Returns whether every read met its level and every acknowledged write was found.
     pub(crate) fn passed(&self) -> bool {
         let violated = self.consistency.iter().any(|level| level.violations > 0);
-        !violated && self.run.lost == 0 && self.run.unread == 0
+        !violated && self.run.lost == 0 && self.run.unread == 0 && !self.is_unchecked()
     }
+}
+
+fn frequent_errors(probes: &[Probe]) -> Vec<(String, u64)> {
+    let mut counts = BTreeMap::<&str, u64>::new();
+    for error in probes.iter().filter_map(|probe| probe.error.as_deref()) {
+        *counts.entry(error).or_default() += 1;
+    }
+    let mut counts = Vec::from_iter(counts);
+    counts.sort_by_key(|(_, count)| Reverse(*count));
+    counts.into_iter().take(ERRORS_MAX).map(|(error, count)| (error.to_owned(), count)).collect()
 }
 
 fn rows(history: &History) -> Vec<Row> {

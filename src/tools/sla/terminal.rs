@@ -16,7 +16,10 @@ use super::{
     stats::{NANOS, Tally},
     summary::{Gaps, Summary},
 };
-use base::tool::table::{self, Column};
+use base::{
+    kubernetes::escape,
+    tool::table::{self, Column},
+};
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -94,6 +97,12 @@ pub(super) fn table(summary: &Summary) -> String {
     for level in &summary.consistency {
         let (name, reads, violations) = (level.level.name(), level.reads, level.violations);
         let _ = writeln!(text, "{name}: {violations} of {reads} reads violated the level");
+    }
+    for (error, count) in &summary.errors {
+        let _ = writeln!(text, "{count} requests failed with: {}", escape(error));
+    }
+    if summary.is_unchecked() {
+        text.push_str("no write was acknowledged, so nothing was checked\n");
     }
     let Run { lost, unread, .. } = &summary.run;
     let _ = writeln!(text, "acknowledged writes lost: {lost} (keys not read: {unread})");

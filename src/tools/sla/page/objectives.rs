@@ -90,7 +90,7 @@ const OBJECTIVES: [Objective; 11] = [
         published: "100 %",
         measured: |summary| {
             let all = summary.consistency.iter().map(|level| level.percent());
-            Some(percent(all.fold(100.0, f64::min)))
+            Some(percent(all.reduce(f64::min)?))
         },
     },
 ];
@@ -126,6 +126,7 @@ pub(super) fn write(html: &mut String, summary: &Summary, other: Option<&Summary
 /// Returns the lowest availability among the selected operations, over surviving regions.
 fn worst(summary: &Summary, selected: fn(&Row) -> bool) -> Option<String> {
     let rows = summary.rows.iter().filter(|row| row.region.is_none() && selected(row));
+    let rows = rows.filter(|row| row.tally.total() > 0);
     let availability = |row: &Row| match is_long(summary) {
         true => row.availability_hours,
         false => row.availability_minutes,

@@ -98,3 +98,21 @@ fn remote_run_reports_an_outage_without_a_known_fault() {
     check(&history, None, ">37 s<");
     check(&history, None, "<em>all regions</em>");
 }
+
+#[test]
+fn run_without_an_acknowledged_write_fails_and_names_the_error() {
+    let error = Some("ResourceExhausted: <database space exceeded>".to_owned());
+    let probes = vec![Probe { error, ..probe(Op::Write, 1, Outcome::Failed, 1) }; 2];
+    let history = History { run: run("eastus"), probes };
+    check(&history, None, "FAILED");
+    check(&history, None, "2 requests failed with: ResourceExhausted: &lt;database");
+    let rows = objectives::rows(&[&Summary::new(&history)]);
+    let mut reads = rows.iter().filter(|row| row[0].to_lowercase().contains("reads"));
+    assert!(reads.all(|row| row[1] == "–"), "{rows:?}");
+}
+
+#[test]
+fn endpoints_are_labelled_without_their_scheme() {
+    let history = History { run: run("https://10.0.0.1:2379"), probes: Vec::new() };
+    check(&history, None, ">10.0.0.1:2379<");
+}
