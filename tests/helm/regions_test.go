@@ -107,12 +107,15 @@ func TestThreeReleasesFormOneCluster(t *testing.T) {
 
 func TestInvalidRegionValuesAreRejected(t *testing.T) {
 	for values, cause := range map[string]string{
-		"replicas=3":                         "replicas must be 1",
-		"fullnameOverride=south":             "must list this release",
-		"multiCluster.releases[1].name=east": "lists east twice",
-		"zones.region=":                      "needs zones.region",
-		"tls.source=generated":               "common CAs",
-		"backup.url=s3://bucket":             "the same key",
+		"replicas=3":                               "replicas must be 1",
+		"fullnameOverride=south":                   "must list this release",
+		"multiCluster.releases[1].name=east":       "lists east twice",
+		"zones.region=":                            "needs zones.region",
+		"tls.source=generated":                     "common CAs",
+		"backup.url=s3://bucket":                   "the same key",
+		"backup.url=file:///b,backup.keySecret=k":  "the same object store",
+		"multiCluster.releases[1].domain=10.0.0.1": "domain",
+		"multiCluster.serviceAnnotations.ttl=60":   "serviceAnnotations",
 	} {
 		if _, err := render(append(regionValues("east", 1), "--set="+values)...); err == nil || !strings.Contains(err.Error(), cause) {
 			t.Errorf("%s: expected an error about %q, got %v", values, cause, err)

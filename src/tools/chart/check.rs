@@ -58,7 +58,10 @@ impl Change<'_> {
 
     fn addresses(&self) -> Option<String> {
         let Change { old, new, .. } = self;
-        let value = if old.has_tls() == new.has_tls() { "clusterDomain" } else { "tls.enabled" };
+        let value = match old.has_tls() == new.has_tls() {
+            true => "the domain in multiCluster.releases or clusterDomain",
+            false => "tls.enabled",
+        };
         (old.peer_url != new.peer_url)
             .then(|| format!("{value} cannot change: the members dial {}", old.peer_url))
     }

@@ -62,7 +62,7 @@
 {{- if not (and $tls.enabled (or (eq $tls.source "existing") (and $tls.issuerRef $tls.peerIssuerRef))) }}
 {{- fail "multiCluster needs TLS with common CAs: tls.source=existing, or tls.issuerRef and tls.peerIssuerRef" }}
 {{- end }}
-{{- if or $.Values.backup.existingClaim (and $.Values.backup.url (not $.Values.backup.keySecret)) }}
-{{- fail "with multiCluster, a backup needs the same backup.url and the same key in backup.keySecret in every release" }}
+{{- if or $.Values.backup.existingClaim (hasPrefix "file:" $.Values.backup.url) (and $.Values.backup.url (not $.Values.backup.keySecret)) }}
+{{- fail "with multiCluster, a backup needs the same object store in backup.url and the same key in backup.keySecret in every release" }}
 {{- end }}
 {{- end }}
