@@ -64,6 +64,28 @@ fn lost_region_is_replaced_within_a_second() {
     assert!(gaps.iter().all(|gap| *gap < 1000), "{gaps:?} ms");
 }
 
+/// Returns how many messages an idle cluster with the default timing sends per second.
+fn idle_messages(one_way_ms: u64) -> u64 {
+    let mut world = World::new(1, VOTERS, Bug::None, History::default());
+    world.set_heartbeats(&[]);
+    world.set_fixed_latency(one_way_ms);
+    world.start();
+    world.advance(8000);
+    let in_flight = (0..2000).map(|_| {
+        world.advance(1);
+        world.messages_in_flight() as u64
+    });
+    // Each message is counted in every millisecond of its way.
+    in_flight.sum::<u64>() / one_way_ms / 2
+}
+
+#[test]
+fn only_a_leader_with_a_distant_voter_sends_liveness_messages() {
+    let [near, distant] = [2, 8].map(idle_messages);
+    // They alone would be 80: two voters get 20 per second, and reply to each.
+    assert!(near < 80 && distant >= 80, "{near}, then {distant}");
+}
+
 #[test]
 fn suspicions_at_different_times_cause_no_election() {
     let mut world = regions(1);

@@ -133,6 +133,13 @@ impl World {
         }
     }
 
+    /// Returns the number of peer messages that have been sent and not delivered.
+    pub(crate) fn messages_in_flight(&self) -> usize {
+        let mut count = 0;
+        self.network.links(|links| count = links.flatten().count());
+        count
+    }
+
     pub(super) fn set_packet_loss(&mut self, member: usize, per_mille: u32) {
         for other in (0..MEMBERS).filter(|other| *other != member) {
             self.network.set_link_fail_rate(
