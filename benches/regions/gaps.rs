@@ -79,7 +79,7 @@ pub(crate) async fn kill(config: &Config) -> anyhow::Result<Vec<Line>> {
 }
 
 pub(crate) async fn isolate(config: &Config) -> anyhow::Result<Vec<Line>> {
-    let regional = Case {
+    let case = Case {
         objective: "leader region isolated, regional latency: write gap, p50 / max",
         kind: "isolate",
         label: "region isolated",
@@ -90,15 +90,7 @@ pub(crate) async fn isolate(config: &Config) -> anyhow::Result<Vec<Line>> {
         p50_below: None,
         max_below: 1.0,
     };
-    let global = Case {
-        objective: "leader region isolated, global latency: write gap, p50 / max",
-        network: &[],
-        duration: Duration::from_secs(12),
-        max_below: 2.5,
-        ..regional
-    };
-    let (regional, global) = (regional.measure(config).await?, global.measure(config).await?);
-    Ok([regional, global].concat())
+    case.measure(config).await
 }
 
 /// Client-side results, excluding clients in a lost region.

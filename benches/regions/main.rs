@@ -97,7 +97,7 @@ impl Scenario {
             Scenario::Start => 1,
             Scenario::Switch | Scenario::Members => 4,
             Scenario::Kill => 22,
-            Scenario::Isolate => 22,
+            Scenario::Isolate => 8,
             Scenario::Reads => 5,
             Scenario::Faults => 38,
             Scenario::Drill => 62,

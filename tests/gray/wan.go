@@ -26,15 +26,28 @@ const (
 	readTargetMs  = 10
 	// Orrery derives its timing from the round trips of the first seconds.
 	timingTime = 15 * time.Second
+	// etcdMode takes the place of a read mode in the rows that measure etcd.
+	etcdMode = "etcd"
 )
 
 func wanRows() (rows []row) {
-	for _, mode := range []string{"read-index", "leader-lease", "commit-wait"} {
+	for _, mode := range []string{"read-index", "leader-lease", "commit-wait", etcdMode} {
 		rows = append(rows,
-			row{name: "latency-" + mode, scenario: func(c *cluster) { measureLatency(c, mode) }},
-			row{name: "lost-" + mode, scenario: func(c *cluster) { loseRegion(c, mode) }})
+			row{name: "latency-" + mode, scenario: func(c *cluster) { measureLatency(c.forMode(mode), mode) }},
+			row{name: "lost-" + mode, scenario: func(c *cluster) { loseRegion(c.forMode(mode), mode) }})
 	}
 	return append(rows, row{name: "packet-loss", scenario: losePackets}, row{name: "apiserver", scenario: compareAPIServers})
+}
+
+// forMode returns Orrery's cluster c, or one of etcd on the same network.
+func (c *cluster) forMode(mode string) *cluster {
+	if mode != etcdMode {
+		return c
+	}
+	if *etcd == "" {
+		log.Fatal("this row needs etcd")
+	}
+	return prepareCluster(*etcd, c.network, c.logPrefix+"-etcd")
 }
 
 // setDistances gives all links their delay, and otherwise the given impairment.
@@ -47,10 +60,10 @@ func (n *network) setDistances(how impairment) {
 	}
 }
 
-// startRegions returns a client in each region, with the leader in the first. An empty mode means etcd.
+// startRegions returns a client in each region, with the leader in the first.
 func (c *cluster) startRegions(mode string) (clients []*clientv3.Client) {
 	c.network.setDistances(impairment{})
-	if mode == "" {
+	if mode == etcdMode {
 		check(c.Start("--heartbeat-interval=250", "--election-timeout=2500"))
 	} else {
 		check(c.Start("--clock-error-bound=1ms"))
@@ -124,6 +137,15 @@ func printFigure(what string, value any, unit string, hasTarget bool, limit any)
 	}
 }
 
+// printFailed prints how many of the requests failed. If mustSucceed, the target is that none does.
+func printFailed(what string, failed, requests int, mustSucceed bool) {
+	relation := "none"
+	if mustSucceed {
+		relation = "<="
+	}
+	members.PrintRow(what+": failed requests", failed, relation, 0, fmt.Sprint("of ", requests))
+}
+
 func measureLatency(c *cluster, mode string) {
 	defer c.close()
 	byRegion, all := regionalLoad(c.startRegions(mode), func() { time.Sleep(time.Minute) })
@@ -133,29 +155,34 @@ func measureLatency(c *cluster, mode string) {
 		printFigure(what+"reads", p99Ms(requests, "get"), "ms", isLocal, readTargetMs)
 		printFigure(what+"writes", p99Ms(requests, "put"), "ms", mode == "commit-wait", writeTargetMs)
 	}
-	members.PrintRow("latency-"+mode+": failed", all.summarize(0).failed, "<=", 0, "requests")
+	printFailed("latency-"+mode, all.summarize(0).failed, len(all.requests), mode != etcdMode)
 }
 
 // loseRegion drops all peer packets of the leader, and measures the clients of the other regions.
 func loseRegion(c *cluster, mode string) {
 	defer c.close()
-	clients, failed := c.startRegions(mode), 0
+	clients, failed, requests := c.startRegions(mode), 0, 0
+	// The load must outlast the gap. etcd is only a baseline, so it has fewer of its longer rounds.
+	outage, count := 4*time.Second, *rounds
+	if mode == etcdMode {
+		outage, count = 10*time.Second, (count+1)/2
+	}
 	var gaps []float64
-	for range *rounds {
+	for range count {
 		_, all := regionalLoad(clients[1:], func() {
 			time.Sleep(2 * time.Second)
 			c.network.impairMember(0, down)
-			time.Sleep(4 * time.Second)
+			time.Sleep(outage)
 		})
 		r := all.summarize(0)
-		gaps, failed = append(gaps, r.writeGap.Seconds()), failed+r.failed
+		gaps, failed, requests = append(gaps, r.writeGap.Seconds()), failed+r.failed, requests+r.requests
 		c.network.setDistances(impairment{})
 		c.leadFromFirst(clients)
 	}
 	what := "lost-" + mode + ": "
 	printFigure(what+"median write gap", fmt.Sprintf("%.2f", members.Median(gaps)), "s", mode == "read-index", 1)
 	printFigure(what+"longest write gap", fmt.Sprintf("%.2f", slices.Max(gaps)), "s", false, nil)
-	members.PrintRow(what+"failed", failed, "<=", 0, "requests")
+	printFailed("lost-"+mode, failed, requests, mode != etcdMode)
 }
 
 func losePackets(c *cluster) {
@@ -168,5 +195,5 @@ func losePackets(c *cluster) {
 	c.network.setDistances(impairment{loss: 0.01, jitter: 20 * time.Millisecond})
 	_, all := regionalLoad(clients, func() { time.Sleep(cmp.Or(*loadTime, 30*time.Minute)) })
 	members.PrintRow("packet-loss: elections", term()-before, "<=", 0, "terms")
-	printFigure("packet-loss: failed", all.summarize(0).failed, "requests", false, nil)
+	printFailed("packet-loss", all.summarize(0).failed, len(all.requests), false)
 }

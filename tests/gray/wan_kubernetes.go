@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"log"
 	"os"
 	"time"
 
@@ -17,11 +16,8 @@ const apiSamples = 100
 
 // compareAPIServers measures a kube-apiserver in the region that is farthest from the leader.
 func compareAPIServers(c *cluster) {
-	if *etcd == "" {
-		log.Fatal("this row needs etcd")
-	}
-	ours := apiLatencies(c, "commit-wait")
-	theirs := apiLatencies(prepareCluster(*etcd, c.network, c.logPrefix+"-etcd"), "")
+	baseline := c.forMode(etcdMode)
+	ours, theirs := apiLatencies(c, "commit-wait"), apiLatencies(baseline, etcdMode)
 	for at, name := range []string{"GET", "consistent LIST"} {
 		what := "apiserver: median " + name
 		printFigure(what+", Orrery", fmt.Sprintf("%.1f", ours[at]), "ms", false, nil)
