@@ -9,6 +9,10 @@ use crate::health::{
 };
 use base::{proto::health::Condition, types::MemberId};
 
+/// The conditions that a leader's flapping links cause on its followers.
+const CAUSED_BY_LEADER: [Condition; 3] =
+    [Condition::Isolated, Condition::Behind, Condition::NoLeader];
+
 /// The advice to transfer leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepDown {
@@ -89,17 +93,21 @@ impl Tracker {
     }
 
     /// Handles links that fail often, but too briefly for an election. Ignores the hold-down,
-    /// because this member has recorded its own outages as faults of its peers.
+    /// because this member has recorded its own outages as faults of its peers. For the same reason,
+    /// there may never be a healthy peer. A transfer waits until its target has all entries.
     fn flapping_step_down(&self) -> Option<StepDown> {
         let is_steady = |peer: &Peer| peer.contact != Contact::Lost && !peer.is_flapping;
         if self.is_quorum(|id| self.peers.get(&id).is_none_or(is_steady)) {
             return None;
         }
-        self.advise("keeps losing contact with its quorum", |id, peer| {
+        let reason = "keeps losing contact with its quorum";
+        let has_steady_quorum = |id, peer: &Peer| {
             self.is_quorum(|voter| {
                 voter == id || (voter != self.id && peer.reaches_steadily(voter))
             })
-        })
+        };
+        self.advise(reason, has_steady_quorum)
+            .or_else(|| self.advise_among(&CAUSED_BY_LEADER, reason, has_steady_quorum))
     }
 
     /// Like [`Tracker::step_down`], but considers only this member's storage.
@@ -140,17 +148,30 @@ impl Tracker {
         reason: &'static str,
         accepts: impl Fn(MemberId, &Peer) -> bool,
     ) -> Option<StepDown> {
+        self.advise_among(&[Condition::Healthy], reason, accepts)
+    }
+
+    /// Advises a transfer to the accepted peers that are in one of `conditions`, and could win.
+    fn advise_among(
+        &self,
+        conditions: &[Condition],
+        reason: &'static str,
+        accepts: impl Fn(MemberId, &Peer) -> bool,
+    ) -> Option<StepDown> {
         if !self.is_leader() {
             return None;
         }
-        let peers =
-            self.peers.iter().filter(|(id, peer)| accepts(**id, peer) && self.can_win(**id, peer));
+        let peers = self.peers.iter().filter(|(id, peer)| {
+            peer.condition().is_some_and(|condition| conditions.contains(&condition))
+                && accepts(**id, peer)
+                && self.can_win(**id, peer)
+        });
         let successors: Vec<MemberId> = peers.map(|(id, _)| *id).collect();
         (!successors.is_empty()).then_some(StepDown { reason, successors })
     }
 
-    /// Returns whether the peer could win an election and then serve. A transfer that fails would
-    /// also end the reads and lease renewals that a stalled leader still serves.
+    /// Returns whether the peer could win an election. A transfer that fails would also end the
+    /// reads and lease renewals that a stalled leader still serves.
     fn can_win(&self, id: MemberId, peer: &Peer) -> bool {
         let can_vote = |voter: MemberId| {
             let report = self.peers.get(&voter).and_then(|peer| peer.report.as_ref());
@@ -163,8 +184,7 @@ impl Tracker {
             condition != Condition::LogStalled && stall < self.limits.recovered
         };
         let linked = self.linked_voters(id);
-        peer.condition() == Some(Condition::Healthy)
-            && peer.report.as_ref().is_some_and(|report| report.may_lead)
+        peer.report.as_ref().is_some_and(|report| report.may_lead)
             && linked.contains(&id)
             && can_vote(id)
             && self.is_quorum(|voter| linked.contains(&voter) && can_vote(voter))

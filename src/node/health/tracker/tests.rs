@@ -1,4 +1,4 @@
-//! Follower 1 of leader 2, in situations that the simulation's uniform members do not produce.
+//! Member 1, by default a follower of 2, in situations that the simulation rarely produces.
 
 use super::*;
 
@@ -98,4 +98,34 @@ fn restart_is_advised_only_if_the_peers_can_commit() {
     assert!(follower.run(21_000).needs_restart);
     follower.report(2).log_stall_ms = 21_000;
     assert!(!follower.run(50).needs_restart);
+}
+
+/// Returns the successors of member 1 as a leader that has lost 3, and keeps losing 2.
+fn successors_of_flapping_leader(condition_of_2: Condition) -> Vec<MemberId> {
+    let mut leader = Follower::new();
+    leader.sample.progress.leadership.leader = Some(MemberId(1));
+    let report = leader.report(2);
+    (report.reachable, report.may_lead) = (vec![1, 3], true);
+    report.set_condition(condition_of_2);
+    leader.run(1000);
+    leader.reports.remove(&3);
+    leader.link(3).is_connected = false;
+    for _ in 0..2 {
+        leader.link(2).is_connected = false;
+        leader.run(600);
+        leader.link(2).is_connected = true;
+        leader.run(400);
+    }
+    leader.tracker.step_down().map_or_else(Vec::new, |advice| advice.successors)
+}
+
+#[test]
+fn flapping_leader_steps_down_for_a_peer_that_its_own_links_degrade() {
+    use Condition::{ApplyStalled, Behind, Healthy, Isolated, LogStalled, NoLeader, Starting};
+    for condition in [Healthy, Isolated, Behind, NoLeader] {
+        assert_eq!(successors_of_flapping_leader(condition), [MemberId(2)], "{condition:?}");
+    }
+    for condition in [Starting, ApplyStalled, LogStalled] {
+        assert_eq!(successors_of_flapping_leader(condition), [], "{condition:?}");
+    }
 }
