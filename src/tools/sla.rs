@@ -112,12 +112,15 @@ pub(super) struct Arguments {
 #[derive(Clone, Debug)]
 struct Levels(Vec<Level>);
 
-/// Parses `none` or comma-separated level names.
+/// Parses `none` or comma-separated level names. A repeated level counts once.
 fn levels(text: &str) -> Result<Levels, String> {
-    match text {
-        "none" => Ok(Levels(Vec::new())),
-        text => text.split(',').map(str::parse).collect::<Result<_, _>>().map(Levels),
+    if text == "none" {
+        return Ok(Levels(Vec::new()));
     }
+    let mut levels = text.split(',').map(str::parse).collect::<Result<Vec<Level>, _>>()?;
+    let mut seen = BTreeSet::new();
+    levels.retain(|level| seen.insert(level.name()));
+    Ok(Levels(levels))
 }
 
 /// Runs the command. `args` must start with `sla`.
@@ -204,13 +207,11 @@ fn probe(args: &Arguments) -> anyhow::Result<History> {
 
 impl Arguments {
     fn plan(&self, is_orrery: bool) -> anyhow::Result<Plan> {
-        let mut levels = match &self.levels {
+        let levels = match &self.levels {
             None if is_orrery => Level::ALL.into_iter().rev().collect(),
             None => ETCD_LEVELS.to_vec(),
             Some(Levels(levels)) => levels.clone(),
         };
-        let mut seen = BTreeSet::new();
-        levels.retain(|level| seen.insert(level.name()));
         if let Some(unknown) = levels.iter().find(|it| !is_orrery && !ETCD_LEVELS.contains(it)) {
             bail!("--levels {}: supported only by Orrery members", unknown.name());
         }

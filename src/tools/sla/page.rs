@@ -98,9 +98,7 @@ fn header(html: &mut String, summary: &Summary) {
         grouped(reads),
         grouped(run.lost),
         match run.unread {
-            0 if summary.is_unchecked() => {
-                "; no write was acknowledged, so nothing was checked".to_owned()
-            }
+            0 if summary.is_unchecked() => format!("; {}", Summary::UNCHECKED),
             0 => String::new(),
             unread => format!("; {} keys could not be read at the end", grouped(unread)),
         }

@@ -115,6 +115,9 @@ impl LevelStats {
 }
 
 impl Summary {
+    /// What reports say about a run that [`Summary::is_unchecked`].
+    pub(crate) const UNCHECKED: &str = "no write was acknowledged, so nothing was checked";
+
     pub(crate) fn new(history: &History) -> Summary {
         let History { run, probes } = history;
         let registers = Registers::new(probes, run.keys);

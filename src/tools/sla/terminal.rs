@@ -102,7 +102,7 @@ pub(super) fn table(summary: &Summary) -> String {
         let _ = writeln!(text, "{count} requests failed with: {}", escape(error));
     }
     if summary.is_unchecked() {
-        text.push_str("no write was acknowledged, so nothing was checked\n");
+        let _ = writeln!(text, "{}", Summary::UNCHECKED);
     }
     let Run { lost, unread, .. } = &summary.run;
     let _ = writeln!(text, "acknowledged writes lost: {lost} (keys not read: {unread})");
