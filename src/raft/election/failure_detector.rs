@@ -104,7 +104,9 @@ impl ContactHistory {
     fn record(&mut self, vote: Vote, now: Instant, timing: Timing) {
         let leaders = [&mut self.leader, &mut self.former].into_iter().flatten();
         let Some((_, last)) = leaders.into_iter().find(|(seen, _)| *seen == vote) else {
-            if self.leader.is_none_or(|(leader, _)| leader.term < vote.term) {
+            // In openraft, a leader can be succeeded within its term by a member with a higher ID.
+            let precedes = |leader: Vote| (leader.term, leader.node) < (vote.term, vote.node);
+            if self.leader.is_none_or(|(leader, _)| precedes(leader)) {
                 self.former = self.leader.replace((vote, now));
             }
             return;
@@ -219,6 +221,19 @@ mod tests {
         assert_eq!(*detector.suspect.borrow(), None);
         detector.check(HEARTBEAT, FLOOR, start);
         assert_eq!(*detector.suspect.borrow(), Some(leader));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn suspects_the_second_leader_of_a_term() {
+        let (detector, start) = (FailureDetector::default(), Instant::now());
+        let leader = |node| Vote { term: 1, node, committed: true };
+        // The last is a delayed message of a leader that was superseded.
+        for node in [2, 3, 1] {
+            detector.history().record(leader(node), start, TIMING);
+        }
+        sleep_until(start + 4 * HEARTBEAT).await;
+        detector.check(HEARTBEAT, FLOOR, start);
+        assert_eq!(*detector.suspect.borrow(), Some(leader(3)));
     }
 
     /// `first` and `second` are the message arrival times of two successive leaders, in ms.
