@@ -365,17 +365,19 @@ impl Injector {
                 started.push(*i);
             }
         }
+        let mut failure = None;
         for i in started {
-            let ready = self.cluster.wait_ready(i, START_DEADLINE).await;
-            // An exit is a server bug, not a harness error. The checkers report it.
-            match (ready, self.cluster.exit_status(i)) {
-                (Ok(()), _) => {}
-                (Err(error), None) => return Err(error),
-                (Err(_), Some(code)) => {
-                    self.recorder.history().ending.ended_alone.push((i, code));
-                }
-            }
+            failure = failure.or(self.cluster.wait_ready(i, START_DEADLINE).await.err());
         }
+        let Some(error) = failure else { return Ok(None) };
+        // An exit is a server bug, not a harness error, and can leave the other members without a
+        // quorum. The checkers report it.
+        let all = self.cluster.all().into_iter();
+        let exits: Vec<_> = all.filter_map(|i| Some((i, self.cluster.exit_status(i)?))).collect();
+        if exits.is_empty() {
+            return Err(error);
+        }
+        self.recorder.history().ending.ended_alone.extend(exits);
         Ok(None)
     }
 

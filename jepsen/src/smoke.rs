@@ -155,7 +155,7 @@ pub const CONTROLS: [Control; 16] = [
     Control {
         name: "votes do not wait for the leader lease",
         // On one host, the lease would otherwise end before the leader is suspected.
-        bug: Bug::Failpoint("lease-wait-skipped=return;leader-suspected-early=return"),
+        bug: Bug::Failpoint("lease-wait-skipped=return;longest-lease=return"),
         smoke: smoke(Workload::Register, Nemesis::PartitionLeader, 20).with(LeaderLease),
     },
     Control {

@@ -117,9 +117,14 @@ impl Raft {
     /// Returns the request to send now, if this member may hold a lease.
     pub(crate) fn begin_renewal(&self) -> Option<Renewal> {
         let now = self.0.reads.lease_time()?;
-        let duration = (self.quorum_rtt().map_or(0, micros) * 2 + MARGIN).min(DURATION_MAX);
+        let duration = self.lease_duration();
         // 80% on a clock that is 10% slow end before 100% on one that is 10% fast.
         Some(Renewal { duration_us: duration.try_into().ok()?, end: now + duration * 4 / 5 })
+    }
+
+    fn lease_duration(&self) -> Micros {
+        fail::fail_point!("longest-lease", |_| DURATION_MAX);
+        (self.quorum_rtt().map_or(0, micros) * 2 + MARGIN).min(DURATION_MAX)
     }
 
     /// Gives `leader` a promise if this member holds its vote, and returns whether it did.
