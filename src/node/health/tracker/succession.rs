@@ -93,8 +93,8 @@ impl Tracker {
     }
 
     /// Handles links that fail often, but too briefly for an election. Ignores the hold-down,
-    /// because this member has recorded its own outages as faults of its peers. For the same reason,
-    /// there may never be a healthy peer. A transfer waits until its target has all entries.
+    /// because this member has recorded its own outages as faults of its peers. For the same
+    /// reason, there may be no healthy peer. A transfer waits until its target has all entries.
     fn flapping_step_down(&self) -> Option<StepDown> {
         let is_steady = |peer: &Peer| peer.contact != Contact::Lost && !peer.is_flapping;
         if self.is_quorum(|id| self.peers.get(&id).is_none_or(is_steady)) {
