@@ -3,7 +3,7 @@
 # Each of these updates the page of the same name in docs/reference/benchmarks/, which lists its options.
 PAGE_SUITES := performance availability gray-failures wan backup-restore migration rate-limits security kubernetes fault-tests
 # These only print their results.
-SMALL_SUITES := failover rolling-restart micro
+SMALL_SUITES := builds failover rolling-restart micro
 BENCH_SUITES := $(PAGE_SUITES) $(SMALL_SUITES)
 UNKNOWN_SUITE := $(filter-out $(BENCH_SUITES),$(SUITE))
 
@@ -57,6 +57,12 @@ bench-kubernetes:
 	@benches/kubernetes.sh $(call split,$(ROWS))
 
 bench-fault-tests: jepsen-matrix
+
+# This build against the binary in BASELINE, in paired clusters (ROWS=mix-5000,leases-100,idle; ROUNDS=6).
+bench-builds:
+	$(if $(BASELINE),,$(error BASELINE must name the binary to compare with))
+	@$(KUBERNETES_LOAD) builds -baseline '$(abspath $(BASELINE))' $(if $(ROWS),-workloads $(ROWS)) \
+		$(if $(ROUNDS),-pairs $(ROUNDS)) $(LOAD)
 
 # Write gap when the leader is killed or stopped, compared with etcd.
 bench-failover: setup

@@ -38,7 +38,7 @@ go-check:
 # Unit tests of the Go load generators and mocks.
 go-helpers:
 	peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cd tests && ETCD=$$peers/etcd ORRERY_BIN=$$server \
-		$(GO_TEST) -count=1 ./gray ./members ./objects ./kubernetes/load ./kubernetes/plane
+		$(GO_TEST) -count=1 ./gray ./members ./objects ./paired ./kubernetes/load ./kubernetes/plane
 
 # Go clientv3, etcdctl, and migration from and to etcd.
 interop:

@@ -16,6 +16,8 @@ type Usage struct {
 	CPU time.Duration
 	// Resident, and of that what no file backs, both in bytes.
 	Resident, Anonymous int64
+	// The threads that run, by their ID.
+	threads map[string]thread
 }
 
 // Usage of a process that runs.
@@ -29,7 +31,12 @@ func (p *Process) Usage() (Usage, error) {
 	if err != nil {
 		return Usage{}, err
 	}
-	return readUsage(string(stat), string(status))
+	used, err := readUsage(string(stat), string(status))
+	if err != nil {
+		return Usage{}, err
+	}
+	used.threads, err = readThreads(fmt.Sprintf("/proc/%d/task", pid))
+	return used, err
 }
 
 // readUsage reads the files stat and status of /proc/PID.

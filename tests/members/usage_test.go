@@ -1,6 +1,7 @@
 package members
 
 import (
+	"reflect"
 	"testing"
 	"time"
 )
@@ -10,7 +11,7 @@ func TestUsageIsReadFromProc(t *testing.T) {
 	status := "Name:\ta\nVmRSS:\t    2048 kB\nRssAnon:\t 1024 kB\n"
 	got, err := readUsage(stat, status)
 	want := Usage{CPU: 3 * time.Second, Resident: 2 << 20, Anonymous: 1 << 20}
-	if err != nil || got != want {
+	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
 	for _, one := range [][2]string{{"", status}, {stat, "Name:\ta\n"}, {"1 (a) S 1", status}} {

@@ -103,7 +103,7 @@ func (h *holding) hold(ctx context.Context, s *setup, of server) ([]*held, error
 		return nil, err
 	}
 	defer c.stop()
-	w, err := newWorld(c, size{nodes: h.nodes, nodeBytes: 10 * 1024, resources: resources}, 0)
+	w, err := newWorld(c, size{leases: h.nodes, nodes: h.nodes, nodeBytes: 10 * 1024, resources: resources}, 0)
 	if err != nil {
 		return nil, err
 	}

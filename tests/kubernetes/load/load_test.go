@@ -11,16 +11,6 @@ import (
 	"time"
 )
 
-func number(all []arrival, of verb) int {
-	found := 0
-	for _, one := range all {
-		if one.verb == of {
-			found++
-		}
-	}
-	return found
-}
-
 func between(t *testing.T, what string, got, least, most int) {
 	t.Helper()
 	if got < least || got > most {

@@ -20,6 +20,7 @@ const usage = `usage: load [FLAGS] MODE [FLAGS OF THE MODE]
 
 modes:
   requests       what nodes, pods and API servers ask, on a schedule of its own (open loop)
+  builds         the same requests on two builds in short turns, to resolve small differences
   connections    memory and processor time of a member that holds watches and idle connections
   list-and-watch how late a watch is while its connection carries big lists
   through        a real control plane, whose nodes renew leases while pods come and go
@@ -40,6 +41,7 @@ type setup struct {
 // A mode takes its own flags and gives what then runs.
 var modes = map[string]func(*flag.FlagSet) func(context.Context, *setup) error{
 	"requests":       requestsMode,
+	"builds":         buildsMode,
 	"connections":    connectionsMode,
 	"list-and-watch": listAndWatchMode,
 	"through":        throughMode,

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -29,24 +28,42 @@ type plan struct {
 	seed                uint64
 }
 
-func requestsMode(flags *flag.FlagSet) func(context.Context, *setup) error {
-	var p plan
-	sizes := flags.String("nodes", "1000,5000", "numbers of nodes")
+// take defines the flags of the workload, which the modes `requests` and `builds` share.
+func (p *plan) take(flags *flag.FlagSet, window time.Duration) {
 	flags.DurationVar(&p.warm, "warm", 10*time.Second, "load before what is counted")
-	flags.DurationVar(&p.window, "window", time.Minute, "load that is counted")
-	flags.DurationVar(&p.searchWindow, "search-window", 20*time.Second, "the same, in the search")
-	flags.IntVar(&p.searchFrom, "search-from", 5000, "nodes of the first trial; 0: no search")
-	flags.IntVar(&p.searchLimit, "search-limit", 80_000, "nodes of the last trial")
-	flags.DurationVar(&p.searchFor, "search-for", 25*time.Minute, "no trial begins after that")
+	flags.DurationVar(&p.window, "window", window, "load that is counted")
 	flags.IntVar(&p.podsPerNode, "pods-per-node", 30, "pods stored beforehand")
 	flags.IntVar(&p.maxPods, "max-pods", 150_000, "pods stored beforehand, at most")
 	flags.IntVar(&p.nodeBytes, "node-bytes", 10*1024, "size of a node object")
 	flags.IntVar(&p.resources, "resources", 60, "resources that each API server watches")
 	flags.IntVar(&p.inFlight, "in-flight", 10_000, "requests that may wait for answers at once")
 	flags.DurationVar(&p.timeout, "timeout", 10*time.Second, "for each request")
-	flags.DurationVar(&p.target, "target", 500*time.Millisecond, "p99 of lease updates that passes")
 	flags.DurationVar(&p.compact, "compact", 30*time.Second, "between compactions; a cluster has 5m")
 	flags.Uint64Var(&p.seed, "seed", 1, "of the schedule")
+}
+
+// validate checks the flags of `take`.
+func (p *plan) validate() error {
+	switch {
+	case p.resources < resources:
+		return fmt.Errorf("--resources: %d of them have load", resources)
+	case p.compact <= 0:
+		return errors.New("--compact: there are compactions, from time to time")
+	case p.window <= 0 || p.warm < 0:
+		return errors.New("--window must be positive, and --warm must not be negative")
+	}
+	return nil
+}
+
+func requestsMode(flags *flag.FlagSet) func(context.Context, *setup) error {
+	var p plan
+	p.take(flags, time.Minute)
+	sizes := flags.String("nodes", "1000,5000", "numbers of nodes")
+	flags.DurationVar(&p.searchWindow, "search-window", 20*time.Second, "load that is counted, in the search")
+	flags.IntVar(&p.searchFrom, "search-from", 5000, "nodes of the first trial; 0: no search")
+	flags.IntVar(&p.searchLimit, "search-limit", 80_000, "nodes of the last trial")
+	flags.DurationVar(&p.searchFor, "search-for", 25*time.Minute, "no trial begins after that")
+	flags.DurationVar(&p.target, "target", 500*time.Millisecond, "p99 of lease updates that passes")
 	return func(ctx context.Context, s *setup) error {
 		for text := range strings.SplitSeq(*sizes, ",") {
 			nodes, err := strconv.Atoi(text)
@@ -55,11 +72,8 @@ func requestsMode(flags *flag.FlagSet) func(context.Context, *setup) error {
 			}
 			p.sizes = append(p.sizes, nodes)
 		}
-		if p.resources < resources {
-			return fmt.Errorf("--resources: %d of them have load", resources)
-		}
-		if p.compact <= 0 {
-			return errors.New("--compact: there are compactions, from time to time")
+		if err := p.validate(); err != nil {
+			return err
 		}
 		return p.measure(ctx, s)
 	}
@@ -75,6 +89,8 @@ type outcome struct {
 	// Processor time of all members in the counted time, and of this program.
 	CPU       float64 `json:"cpu_seconds"`
 	DriverCPU float64 `json:"driver_cpu_seconds"`
+	// CPU, by the name of the thread.
+	Threads map[string]float64 `json:"thread_cpu_seconds"`
 	// Of the largest member, at the end.
 	Resident  float64 `json:"resident_mib"`
 	Anonymous float64 `json:"anonymous_mib"`
@@ -157,86 +173,30 @@ func (p *plan) search(ctx context.Context, s *setup) error {
 func (p *plan) probe(
 	ctx context.Context, s *setup, of server, nodes int, window time.Duration,
 ) (*outcome, error) {
-	stored := size{nodes, min(nodes*p.podsPerNode, p.maxPods), p.nodeBytes, p.resources}
-	all := schedule(demand{
-		nodes: nodes, duration: p.warm + window, resources: p.resources, compact: p.compact,
-		pods: stored.pods, seed: p.seed,
-	})
-	births, deaths := 0, 0
-	for _, one := range all {
-		switch one.verb {
-		case podCreate:
-			births++
-		case podGet:
-			deaths++
-		}
-	}
-	if deaths > stored.pods {
-		return nil, fmt.Errorf("%d pods are too few: %d end", stored.pods, deaths)
-	}
-	c, err := s.start(ctx, of)
+	load := p.mix(nodes, p.warm+window)
+	t, err := prepareTrial(ctx, s, of, load)
 	if err != nil {
 		return nil, err
 	}
-	defer c.stop()
-	w, err := newWorld(c, stored, births)
-	if err != nil {
-		return nil, err
-	}
-	defer w.close()
-	o, err := p.load(ctx, w, all, window)
-	if err != nil {
-		return nil, fmt.Errorf("%s with %d nodes: %w%s", of.name, nodes, err, c.logged())
-	}
-	o.Server, o.Nodes = of.name, nodes
-	o.tell(os.Stderr)
-	return o, nil
+	defer t.close()
+	return t.run(ctx, p.openLoop(p.warm), load.requests, p.warm+window)
 }
 
-func (p *plan) load(
-	ctx context.Context, w *world, all []arrival, window time.Duration,
-) (*outcome, error) {
-	o := &outcome{Verbs: map[string]summary{}}
-	began := time.Now()
-	if err := w.fill(ctx); err != nil {
-		return nil, err
+// mix returns kube-apiserver's requests for a cluster with that many nodes.
+func (p *plan) mix(nodes int, duration time.Duration) workload {
+	pods := min(nodes*p.podsPerNode, p.maxPods)
+	return workload{
+		stored: size{leases: nodes, nodes: nodes, pods: pods, nodeBytes: p.nodeBytes, resources: p.resources},
+		requests: schedule(demand{
+			nodes: nodes, duration: duration, resources: p.resources, compact: p.compact,
+			pods: pods, seed: p.seed,
+		}),
 	}
-	o.Filling = time.Since(began).Seconds()
-	watching, endWatching := context.WithCancel(ctx)
-	defer endWatching()
-	watches, err := w.watch(watching)
-	if err != nil {
-		return nil, err
-	}
-	var before, after []members.Usage
-	var errBefore, errAfter error
-	var own time.Duration
-	loop := openLoop{inFlight: p.inFlight, timeout: p.timeout, counted: p.warm, send: w.send}
-	r, err := loop.run(ctx, all, p.warm+window, func() {
-		watches.counting.Store(true)
-		before, errBefore = w.cluster.usage()
-		own = ownCPU()
-	}, func() {
-		watches.counting.Store(false)
-		after, errAfter = w.cluster.usage()
-		own = ownCPU() - own
-	})
-	if err != nil {
-		return nil, err
-	}
-	for _, err := range []error{errBefore, errAfter} {
-		if err != nil {
-			return nil, err
-		}
-	}
-	if err := watches.settle(ctx, w); err != nil {
-		o.WatchFault = err.Error()
-	}
-	o.count(r, watches, w)
-	o.use(before, after, own)
-	endWatching()
-	watches.running.Wait()
-	return o, ctx.Err()
+}
+
+// openLoop returns a loop that does not count the requests that are due during warm.
+func (p *plan) openLoop(warm time.Duration) openLoop {
+	return openLoop{inFlight: p.inFlight, timeout: p.timeout, counted: warm}
 }
 
 func (o *outcome) count(r *record, watches *watches, w *world) {
@@ -258,6 +218,9 @@ func (o *outcome) count(r *record, watches *watches, w *world) {
 func (o *outcome) use(before, after []members.Usage, own time.Duration) {
 	for at := range after {
 		o.CPU += (after[at].CPU - before[at].CPU).Seconds()
+		for name, cpu := range after[at].ThreadCPUSince(before[at]) {
+			o.Threads[name] += cpu.Seconds()
+		}
 		o.Resident = max(o.Resident, mebibytes(after[at].Resident))
 		o.Anonymous = max(o.Anonymous, mebibytes(after[at].Anonymous))
 	}

@@ -33,7 +33,7 @@ const loaders = 8
 
 // size is of what is in the store before the load comes.
 type size struct {
-	nodes, pods, nodeBytes, resources int
+	leases, nodes, pods, nodeBytes, resources int
 }
 
 // object is what an API server has of one in its cache.
@@ -107,7 +107,7 @@ func newWorld(c *cluster, s size, births int) (*world, error) {
 	for at := range w.resources {
 		w.resources[at] = &resource{prefix: prefixes[at], filler: filler(random, bytes[at])}
 	}
-	w.objects[leases] = named(s.nodes, "/registry/leases/kube-node-lease/node-%06d")
+	w.objects[leases] = named(s.leases, "/registry/leases/kube-node-lease/node-%06d")
 	w.objects[nodes] = named(s.nodes, "/registry/minions/node-%06d")
 	w.objects[pods] = named(s.pods+births, "/registry/pods/default/web-6d4cf56db6-%07d")
 	w.objects[endpointSlices] = named(s.nodes/nodesPerSlice+1, "/registry/endpointslices/default/web-%05d")

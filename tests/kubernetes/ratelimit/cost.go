@@ -13,11 +13,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/paired"
 )
 
 const (
-	// The machine's speed changes by a tenth from one minute to the next, so two builds take turns this often.
-	slice = 300 * time.Millisecond
 	// Two stores of one build differ by a few per cent for as long as they run, so there are several pairs.
 	pairs = 10
 	// Of each store, with 256 requests under way in all.
@@ -139,10 +138,9 @@ func (r *ratios) add(ctx context.Context, both [2]*loaded, one request) error {
 		}
 		used[at] = -cpu
 	}
-	for range both[0].time / slice / 2 {
+	for range both[0].time / paired.Turn / 2 {
 		var rates [2]float64
-		// So that neither always follows the other.
-		for _, at := range []int{0, 1, 1, 0} {
+		for _, at := range paired.Order {
 			begun := time.Now()
 			done, err := both[at].load(ctx, one)
 			if err != nil {
@@ -170,7 +168,7 @@ func (l *loaded) load(ctx context.Context, one request) (float64, error) {
 	var all sync.WaitGroup
 	for n := range failures {
 		all.Go(func() {
-			for failures[n] == nil && time.Since(begun) < slice {
+			for failures[n] == nil && time.Since(begun) < paired.Turn {
 				failures[n] = one(ctx, l.clients[n%costClients])
 				done.Add(1)
 			}

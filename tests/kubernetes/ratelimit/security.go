@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"log"
-	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -18,6 +17,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/paired"
 )
 
 // coldBytes is the size of a value when the keys are to exceed the caches: 100 MB against 18 MiB.
@@ -82,16 +82,12 @@ func (o options) compare(ctx context.Context, c featureCost, baseline func(*memb
 	if err != nil {
 		return err
 	}
-	var sum, squares float64
 	var each []float64
 	for _, yield := range measured.yields {
-		increase := 100 * (1/yield - 1)
-		sum, squares = sum+increase, squares+increase*increase
-		each = append(each, increase)
+		each = append(each, 100*(1/yield-1))
 	}
-	n := float64(count)
-	mean := sum / n
-	log.Printf("%s: %+.1f %%, with a standard error of %.1f, of %+.1f", c.what, mean, math.Sqrt((squares/n-mean*mean)/(n-1)), each)
+	mean, standardError := paired.Estimate(each)
+	log.Printf("%s: %+.1f %%, with a standard error of %.1f, of %+.1f", c.what, mean, standardError, each)
 	row(c.what, fmt.Sprintf("%+.1f", mean), "<=", c.target, "%")
 	return nil
 }
