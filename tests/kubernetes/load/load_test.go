@@ -185,6 +185,19 @@ func TestOpenLoopDoesNotCountWhatComesBefore(t *testing.T) {
 	between(t, "entailed", r.verbs[leaseGrant].summary().Count, 1, 1)
 }
 
+func TestOpenLoopBeginsOnceWithoutCountedRequests(t *testing.T) {
+	loop := openLoop{
+		inFlight: 10, timeout: time.Second, counted: time.Millisecond,
+		send: func(context.Context, arrival, note) error { return nil },
+	}
+	for _, all := range [][]arrival{nil, {{verb: leaseUpdate}}} {
+		begun := 0
+		if _, err := loop.run(t.Context(), all, 0, func() { begun++ }, func() {}); err != nil || begun != 1 {
+			t.Errorf("%d requests: began %d times, %v", len(all), begun, err)
+		}
+	}
+}
+
 func TestAValueTellsWhenItWasSent(t *testing.T) {
 	value := make([]byte, leaseBytes)
 	before := time.Now()

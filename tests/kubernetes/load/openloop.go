@@ -60,13 +60,19 @@ func (o *openLoop) run(
 	var waiting sync.WaitGroup
 	defer waiting.Wait()
 	begin, counting := time.Now(), false
+	startCounting := sync.OnceValue(func() error {
+		if err := pauseUntil(ctx, begin.Add(o.counted)); err != nil {
+			return err
+		}
+		counting = true
+		begun()
+		return nil
+	})
 	for _, one := range all {
-		if !counting && one.at >= o.counted {
-			counting = true
-			if err := pauseUntil(ctx, begin.Add(o.counted)); err != nil {
+		if one.at >= o.counted {
+			if err := startCounting(); err != nil {
 				return nil, err
 			}
-			begun()
 		}
 		due := begin.Add(one.at)
 		if err := pauseUntil(ctx, due); err != nil {
@@ -87,6 +93,10 @@ func (o *openLoop) run(
 			defer func() { <-slots }()
 			o.one(ctx, r, one, due, counted)
 		})
+	}
+	// The counted part may have no request.
+	if err := startCounting(); err != nil {
+		return nil, err
 	}
 	if err := pauseUntil(ctx, begin.Add(duration)); err != nil {
 		return nil, err
