@@ -14,6 +14,8 @@ pub struct LagTracker(BTreeMap<MemberId, Lag>);
 
 struct Lag {
     entries: u64,
+    /// The leader's last index at that poll.
+    last_index: u64,
     /// The last time the lag was seen to decrease, meaning that the follower was catching up.
     progress_at: Option<Instant>,
 }
@@ -22,15 +24,17 @@ impl LagTracker {
     /// Updates the lags and returns whether any follower needs the log: it is connected, or was
     /// catching up when its link recently failed. A follower that fell behind while disconnected
     /// gets a snapshot instead.
-    fn need_log(&mut self, followers: &BTreeMap<MemberId, Follower>) -> bool {
+    fn need_log(&mut self, followers: &BTreeMap<MemberId, Follower>, last_index: u64) -> bool {
         let update = |(id, follower): (&MemberId, &Follower)| {
-            let prev = self.0.get(id);
+            // A follower that has all entries of the last poll has caught up in between.
+            let matched = last_index.saturating_sub(follower.lag);
+            let prev = self.0.get(id).filter(|prev| matched < prev.last_index);
             let progressed = prev.is_some_and(|prev| follower.lag < prev.entries);
             let progress_at = match progressed {
                 true => Some(Instant::now()),
                 false => prev.and_then(|prev| prev.progress_at),
             };
-            (*id, Lag { entries: follower.lag, progress_at })
+            (*id, Lag { entries: follower.lag, last_index, progress_at })
         };
         self.0 = followers.iter().map(update).collect();
         let was_catching_up = |lag: &Lag| {
@@ -64,9 +68,10 @@ impl Raft {
     ///
     /// Other disconnected followers get a snapshot when they return.
     pub fn is_log_needed(&self, entries: u64, lagging: &mut LagTracker) -> bool {
+        let last_index = self.with_metrics(|metrics| metrics.last_log_index.unwrap_or(0));
         let mut behind = self.followers().unwrap_or_default();
         behind.retain(|_, follower| follower.lag > entries);
-        lagging.need_log(&behind)
+        lagging.need_log(&behind, last_index)
             || behind.keys().any(|id| self.is_witness(*id))
             || self.is_sending_snapshot()
             || self.0.snapshots.has_interrupted()
@@ -91,9 +96,23 @@ mod tests {
 
     use super::*;
 
-    /// Returns whether a single follower with this lag needs the log.
+    /// Returns whether a single follower with this lag needs the log, which ends at `last_index`.
+    fn poll_at(lagging: &mut LagTracker, last_index: u64, connected: bool, lag: u64) -> bool {
+        lagging.need_log(&BTreeMap::from([(MemberId(2), Follower { connected, lag })]), last_index)
+    }
+
     fn poll(lagging: &mut LagTracker, connected: bool, lag: u64) -> bool {
-        lagging.need_log(&BTreeMap::from([(MemberId(2), Follower { connected, lag })]))
+        poll_at(lagging, 100_000, connected, lag)
+    }
+
+    /// Its lag has decreased, but all that it lacks was written after it stopped.
+    #[tokio::test(start_paused = true)]
+    async fn does_not_retain_log_for_follower_that_caught_up_and_stopped_between_polls() {
+        for (matched, is_needed) in [(8000, false), (7999, true)] {
+            let mut lagging = LagTracker::default();
+            assert!(poll_at(&mut lagging, 8000, true, 8000));
+            assert_eq!(poll_at(&mut lagging, 14_000, false, 14_000 - matched), is_needed);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -117,7 +136,7 @@ mod tests {
         assert!(!poll(&mut lagging, false, 8000));
         // Catching up fully clears the follower's state.
         assert!(poll(&mut lagging, true, 7000));
-        assert!(!lagging.need_log(&BTreeMap::new()));
+        assert!(!lagging.need_log(&BTreeMap::new(), 100_000));
         assert!(!poll(&mut lagging, false, 6000));
     }
 }
