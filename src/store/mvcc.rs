@@ -29,13 +29,13 @@ use base::{
         etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
         mvccpb::{Event, KeyValue},
     },
-    types::{KeyRange, Revision},
+    types::{KeyRange, Revision, SubRevision},
 };
 use storage::Snapshot;
 
 pub use changed_keys::{ChangedKey, ChangedKeys};
 pub use directory::{Directory, DirectoryEntry};
-pub use events::Events;
+pub use events::{Events, SingleEvent};
 pub use head::Head;
 pub use history::history;
 pub use index::{LiveKeys, Version, live, read_all};
@@ -204,9 +204,25 @@ impl View {
     /// Returns the version of `key` that was live just before `revision`, or `None` if there was
     /// none or it is compacted. Used for watch events.
     pub fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, Error> {
+        self.replaced_kv(key, revision, None)
+    }
+
+    /// Like [`View::prev_kv`], but first tries the revision from [`SingleEvent::replaced`], which
+    /// saves a seek in the index.
+    pub fn replaced_kv(
+        &self,
+        key: &[u8],
+        revision: Revision,
+        replaced: Option<SubRevision>,
+    ) -> Result<Option<KeyValue>, Error> {
         let Some(rev) = revision.previous() else { return Ok(None) };
         if self.head.compact_rev.is_some_and(|compact_rev| rev < compact_rev) {
             return Ok(None);
+        }
+        // A migration may have replaced the history since the event.
+        let known = replaced.map(|at| index::read_put(&self.snapshot, key, at)).transpose()?;
+        if let Some(kv) = known.flatten() {
+            return Ok(Some(kv));
         }
         let version = index::live(&self.snapshot, key, rev)?;
         Ok(version.map(|version| version.read(&self.snapshot)).transpose()?)

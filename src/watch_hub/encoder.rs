@@ -75,7 +75,7 @@ impl WatchHub {
                 }
                 let pinned = event.source().and_then(PinnedView::get);
                 let view = pinned.as_deref().map_or(view.as_ref(), |view| view as &dyn History);
-                let prev = prev_field(view, &event)?;
+                let prev = prev_field(view, &event, None)?;
                 if prev.encoded_len() != event.deferred_bytes() {
                     return Err(EncodeError::Compacted);
                 }
@@ -193,7 +193,7 @@ mod tests {
         store.write(&keys.map(|key| (key, Some(&*value))));
         let [mut whole, mut deferred] = [7; 2].map(|id| crate::watcher::response(id, None));
         for event in store.write(&keys.map(|key| (key, None))).unwrap().events.to_vec() {
-            let prev = prev_field(&*store.state(), &event).unwrap();
+            let prev = prev_field(&*store.state(), &event, None).unwrap();
             let view = PinnedView::new(store.state().share());
             deferred
                 .events

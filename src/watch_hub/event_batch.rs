@@ -12,7 +12,7 @@ use base::{
         SharedEvent,
         mvccpb::{Event, event::EventType},
     },
-    types::Revision,
+    types::{Revision, SubRevision},
 };
 use store::mvcc::{Error, Events};
 
@@ -39,8 +39,8 @@ pub(crate) struct SharedBatch {
     /// Encoded size of the events.
     pub(crate) size: usize,
     /// Sorted indexes of the events for which some watcher needs `prev_kv`. Excludes creates, which
-    /// have no previous version.
-    needs_prev: Vec<usize>,
+    /// have no previous version. Each has the revision of that version, if it is known.
+    needs_prev: Vec<(usize, Option<SubRevision>)>,
     /// The events of `needs_prev` with `prev_kv` set, in the same order.
     prev_events: OnceCell<Vec<SharedEvent>>,
 }
@@ -54,9 +54,10 @@ impl SharedBatch {
         wants_prev: impl Fn(usize, &[u8]) -> bool,
     ) -> SharedBatch {
         let (mut len, mut size, mut needs_prev) = (0, 0, Vec::new());
-        events.for_each_key(|key, event| {
+        events.for_each_key(|key, single| {
+            let event = single.map(|single| &single.event);
             if !event.is_some_and(is_create) && wants_prev(len, key) {
-                needs_prev.push(len);
+                needs_prev.push((len, single.and_then(|single| single.replaced)));
             }
             size += event.map_or(key.len() + DELETE_EVENT_BYTES, Message::encoded_len);
             len += 1;
@@ -83,7 +84,7 @@ impl SharedBatch {
     /// version, provided that it has been loaded.
     pub(crate) fn event(&self, i: usize, prev_kv: bool) -> SharedEvent {
         let with_prev = || {
-            let pos = self.needs_prev.binary_search(&i).ok()?;
+            let pos = self.needs_prev.binary_search_by_key(&i, |(index, _)| *index).ok()?;
             self.prev_events.get()?.get(pos)
         };
         let loaded = if prev_kv { with_prev() } else { None };
@@ -93,9 +94,9 @@ impl SharedBatch {
     /// Reads the previous versions from `view`.
     pub(crate) fn read_prev_kvs(&self, view: &dyn History) -> Result<Vec<SharedEvent>, Error> {
         let (mut total, pinned) = (0, LazyCell::new(|| PinnedView::new(view.share())));
-        let fetch = |i: &usize| {
+        let fetch = |(i, replaced): &(usize, _)| {
             let event = &self.events[*i];
-            let prev = prev_field(view, event)?;
+            let prev = prev_field(view, event, *replaced)?;
             let bytes = prev.encoded_len();
             total += bytes;
             Ok(match total > PREV_BYTES_MIN && memory::pressure() > Pressure::Low {
@@ -124,10 +125,16 @@ impl SharedBatch {
     }
 }
 
-/// Returns a message with only the `prev_kv` field of `event`.
-pub(crate) fn prev_field(view: &dyn History, event: &Event) -> Result<Event, Error> {
+/// Returns a message with only the `prev_kv` field of `event`. `replaced` is the revision of
+/// that version, if it is known.
+pub(crate) fn prev_field(
+    view: &dyn History,
+    event: &Event,
+    replaced: Option<SubRevision>,
+) -> Result<Event, Error> {
     let revision = event.kv.as_ref().and_then(|kv| Revision::from_wire(kv.mod_revision));
-    let prev_kv = revision.map(|revision| view.prev_kv(key(event), revision)).transpose()?;
+    let prev_kv =
+        revision.map(|revision| view.prev_kv(key(event), revision, replaced)).transpose()?;
     Ok(Event { prev_kv: prev_kv.flatten(), ..Event::default() })
 }
 

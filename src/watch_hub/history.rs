@@ -8,7 +8,7 @@ use crate::{event_batch::SharedBatch, retained::SharedView};
 use base::{
     memory::{self, Pressure},
     proto::mvccpb::KeyValue,
-    types::{KeyRange, Revision},
+    types::{KeyRange, Revision, SubRevision},
 };
 use store::mvcc::{self, Change, View};
 
@@ -34,8 +34,13 @@ pub trait History {
     /// See [`View::share`].
     fn share(&self) -> SharedView;
 
-    /// See [`View::prev_kv`].
-    fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error>;
+    /// See [`View::replaced_kv`].
+    fn prev_kv(
+        &self,
+        key: &[u8],
+        revision: Revision,
+        replaced: Option<SubRevision>,
+    ) -> Result<Option<KeyValue>, mvcc::Error>;
 }
 
 impl History for View {
@@ -60,8 +65,13 @@ impl History for View {
         self.bounded_history(ranges, from, limits)
     }
 
-    fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error> {
-        self.prev_kv(key, revision)
+    fn prev_kv(
+        &self,
+        key: &[u8],
+        revision: Revision,
+        replaced: Option<SubRevision>,
+    ) -> Result<Option<KeyValue>, mvcc::Error> {
+        self.replaced_kv(key, revision, replaced)
     }
 }
 

@@ -14,7 +14,7 @@ use prost::Message;
 use crate::{Batch, LIMITS, Limits, WatchHub, event_batch::key, history::History};
 use base::{
     proto::mvccpb::{Event, KeyValue, event::EventType},
-    types::{KeyRange, Revision},
+    types::{KeyRange, Revision, SubRevision},
 };
 use store::mvcc::{self, Change};
 
@@ -136,7 +136,12 @@ impl History for MemHistory {
         Ok((changes, self.revision().next()))
     }
 
-    fn prev_kv(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error> {
+    fn prev_kv(
+        &self,
+        key: &[u8],
+        revision: Revision,
+        _: Option<SubRevision>,
+    ) -> Result<Option<KeyValue>, mvcc::Error> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let compacted = self.compact_rev.is_some_and(|rev| revision <= rev);
         Ok(if compacted { None } else { self.version_before(key, revision) })

@@ -5,7 +5,7 @@ use std::{borrow::Cow, sync::Arc};
 use bytes::Bytes;
 
 use super::history::delete_event;
-use base::proto::mvccpb::Event;
+use base::{proto::mvccpb::Event, types::SubRevision};
 use storage::BulkDeletion;
 
 /// A sequence of events in sub-revision order.
@@ -15,16 +15,25 @@ pub struct Events {
     len: usize,
 }
 
+/// An event outside a bulk deletion.
 #[derive(Clone, Debug)]
+pub struct SingleEvent {
+    pub event: Event,
+    /// The revision of the version that a put has replaced, if the writer knew it.
+    pub replaced: Option<SubRevision>,
+}
+
+#[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all parts are single events")]
 enum Part {
-    One(Event),
+    One(SingleEvent),
     Bulk(Arc<BulkDeletion>),
 }
 
 impl Events {
-    pub(super) fn push(&mut self, event: Event) {
+    pub(super) fn push(&mut self, event: Event, replaced: Option<SubRevision>) {
         self.len += 1;
-        self.parts.push(Part::One(event));
+        self.parts.push(Part::One(SingleEvent { event, replaced }));
     }
 
     pub(super) fn push_bulk(&mut self, deletion: Arc<BulkDeletion>) {
@@ -43,16 +52,16 @@ impl Events {
     /// Iterates over the events outside bulk deletions, which include all puts.
     pub fn singles(&self) -> impl Iterator<Item = &Event> {
         self.parts.iter().filter_map(|part| match part {
-            Part::One(event) => Some(event),
+            Part::One(one) => Some(&one.event),
             Part::Bulk(_) => None,
         })
     }
 
     /// Calls `f` with the key of each event, and the event unless it is part of a bulk deletion.
-    pub fn for_each_key(&self, mut f: impl FnMut(&[u8], Option<&Event>)) {
+    pub fn for_each_key(&self, mut f: impl FnMut(&[u8], Option<&SingleEvent>)) {
         for part in &self.parts {
             match part {
-                Part::One(event) => f(event.kv.as_ref().map_or(&[], |kv| &kv.key), Some(event)),
+                Part::One(one) => f(one.event.kv.as_ref().map_or(&[], |kv| &kv.key), Some(one)),
                 Part::Bulk(deletion) => deletion.keys().iter().for_each(|key| f(key, None)),
             }
         }
@@ -62,7 +71,7 @@ impl Events {
     pub fn iter(&self) -> impl Iterator<Item = Cow<'_, Event>> {
         self.parts.iter().flat_map(|part| {
             let (one, bulk) = match part {
-                Part::One(event) => (Some(Cow::Borrowed(event)), None),
+                Part::One(one) => (Some(Cow::Borrowed(&one.event)), None),
                 Part::Bulk(deletion) => (None, Some(build(deletion).map(Cow::Owned))),
             };
             one.into_iter().chain(bulk.into_iter().flatten())
@@ -74,7 +83,7 @@ impl Events {
         let mut events = Vec::with_capacity(self.len);
         for part in self.parts {
             match part {
-                Part::One(event) => events.push(f(event)),
+                Part::One(one) => events.push(f(one.event)),
                 Part::Bulk(deletion) => events.extend(build(&deletion).map(&f)),
             }
         }
@@ -96,7 +105,8 @@ fn build(deletion: &BulkDeletion) -> impl Iterator<Item = Event> {
 
 impl From<Vec<Event>> for Events {
     fn from(events: Vec<Event>) -> Events {
-        Events { len: events.len(), parts: events.into_iter().map(Part::One).collect() }
+        let part = |event| Part::One(SingleEvent { event, replaced: None });
+        Events { len: events.len(), parts: events.into_iter().map(part).collect() }
     }
 }
 

@@ -135,6 +135,18 @@ fn decode_kv(rev: SubRevision, row: Option<Bytes>) -> Result<KeyValue, Error> {
     Ok(kv)
 }
 
+/// Reads the key-value pair written at `rev`, provided that it is stored and has this key.
+pub(super) fn read_put(
+    rows: &dyn Rows,
+    key: &[u8],
+    rev: SubRevision,
+) -> Result<Option<KeyValue>, Error> {
+    let row = rows.get(Table::Revisions, &tables::revision_key(rev))?;
+    let kv = row.map(|row| decode_kv(rev, Some(row))).transpose()?;
+    // A tombstone has no version.
+    Ok(kv.filter(|kv| kv.key == key && kv.version > 0))
+}
+
 /// Returns the version of `key` live at `rev`, or `None` if the key did not exist.
 pub fn live(rows: &dyn Rows, key: &[u8], rev: Revision) -> Result<Option<Version>, Error> {
     Ok(latest(rows, key, rev)?.and_then(|(main, row)| Version::new(main, row)))

@@ -247,6 +247,21 @@ fn returns_prev_kv_unless_compacted() {
     assert_eq!(seen(&store), [None, None, None, some("2"), None, some("3")]);
 }
 
+#[test]
+fn replaced_revision_never_changes_prev_kv() {
+    let mut store = Store::parse("a=1 b=1,a=2 -b a=3");
+    let before = |store: &Store, main, sub| {
+        let replaced = base::types::SubRevision { main: revision(main), sub };
+        store.view().replaced_kv(b"a", revision(5), Some(replaced)).unwrap().map(|kv| kv.value)
+    };
+    // The right row, that of another key, a tombstone, and no row.
+    for (main, sub) in [(3, 1), (3, 0), (4, 0), (3, 2)] {
+        assert_eq!(before(&store, main, sub), Some("2".into()), "{main}.{sub}");
+    }
+    store.compact(5);
+    assert_eq!(before(&store, 3, 1), None);
+}
+
 /// Hash, compact revision (-1 for none) and hash revision, hashed in the middle of each round.
 const MID_ROUND_HASHES: [(u32, i64, i64); 19] = [
     (4082599214, -1, 35),

@@ -82,7 +82,7 @@ impl<'a, 'batch> WriteTxn<'a, 'batch> {
         self.put_version(&kv.key, row);
         kv.mod_revision = rev.main.get();
         self.batch.put(Table::Revisions, &tables::revision_key(rev), history::encode_put(&kv));
-        self.events.push(history::put_event(kv));
+        self.events.push(history::put_event(kv), prev.map(|prev| prev.rev));
     }
 
     /// Deletes a key, which must exist.
@@ -93,7 +93,7 @@ impl<'a, 'batch> WriteTxn<'a, 'batch> {
         self.put_version(&key, VersionRow::Tombstone { sub: rev.sub });
         let row = history::encode_tombstone(key.clone());
         self.batch.put(Table::Revisions, &tables::revision_key(rev), row);
-        self.events.push(history::delete_event(key, rev.main));
+        self.events.push(history::delete_event(key, rev.main), None);
     }
 
     /// Deletes many keys, which must exist, and detaches them from their leases. Their rows and
