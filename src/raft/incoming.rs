@@ -190,6 +190,7 @@ impl RaftService {
             snapshot: SnapshotData::Incoming(import),
         };
         let raft = self.raft.acquire().await;
+        self.log.reconfigured.notify_one();
         let result = raft.install_full_snapshot(vote_to_open(start.vote), snapshot).await;
         let reply = result.map_err(failed)?;
         // The leader treats the reply as an acknowledgement, even if the log covered the snapshot.

@@ -12,7 +12,10 @@ use std::{
 };
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
 
 use super::{
     OpenMetrics, participants::Participants, supervisor::RaftSupervisor,
@@ -123,10 +126,14 @@ pub(super) struct Publishers {
 }
 
 /// Publishes the leader and the participants on every change, until Raft stops.
+///
+/// openraft's metrics change several times per write. They are therefore followed only without a
+/// leader, and for one election timeout after a new vote or a notification of `reconfigured`.
+/// Otherwise they are read once per election timeout.
 pub(super) async fn run(
     id: MemberId,
     supervisor: RaftSupervisor,
-    contact: LeaderContact,
+    (contact, reconfigured): (LeaderContact, Arc<Notify>),
     (out, mut participants): (Publishers, Participants),
 ) {
     let mut instance = supervisor.current();
@@ -135,14 +142,16 @@ pub(super) async fn run(
     let mut timer = pin!(sleep_until(Instant::now()));
     loop {
         let mut metrics = instance.metrics.clone();
+        let mut votes = instance.raft.watch_vote_progress();
+        let mut unsettled_at = Instant::now();
         loop {
             contact_rx.mark_unchanged();
-            let (input, election) = {
+            let (input, election, is_applied) = {
                 let metrics = metrics.borrow_and_update();
-                participants.observe(&metrics);
+                let is_applied = participants.observe(&metrics);
                 let vote = Some(vote_from_open(&metrics.vote));
                 let is_leader = metrics.state.is_leader();
-                (observe(id, &metrics, &contact), ElectionState { vote, is_leader })
+                (observe(id, &metrics, &contact), ElectionState { vote, is_leader }, is_applied)
             };
             let now = Instant::now();
             let timeout = instance.timing.election;
@@ -161,11 +170,18 @@ pub(super) async fn run(
                 let expiry = last.map(|last| last + timeout).filter(|expiry| *expiry > now);
                 timer.as_mut().reset(expiry.unwrap_or(now + timeout));
             }
+            if has_changed || !is_applied || state.leader.is_none() {
+                unsettled_at = now;
+            }
+            let is_settled = now >= unsettled_at + timeout;
             tokio::select! {
                 biased;
-                changed = metrics.changed() => if changed.is_err() {
+                changed = metrics.changed(), if !is_settled => if changed.is_err() {
                     break;
                 },
+                () = reconfigured.notified() => unsettled_at = Instant::now(),
+                // Also completes when the instance stops.
+                _ = votes.changed(), if is_settled => unsettled_at = Instant::now(),
                 // A new leader appears in the metrics before its first message arrives.
                 _ = contact_rx.changed(), if state.leader.is_none() => (),
                 () = &mut timer => (),

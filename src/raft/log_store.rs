@@ -18,6 +18,7 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage},
     type_config::alias::{LogIdOf, VoteOf},
 };
+use tokio::sync::Notify;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use super::{
@@ -51,6 +52,8 @@ pub(crate) struct LogStore {
     log: Log,
     durable: DurableFn,
     pub(super) retention: BackupRetentionPoint,
+    /// Notified when a membership entry is appended, or a snapshot is about to be installed.
+    pub(super) reconfigured: Arc<Notify>,
     tracer: EntryTraces,
     pub(super) reads: Arc<LocalReads>,
     /// See [`LogStore::without_leader_lease`].
@@ -66,8 +69,8 @@ impl LogStore {
         tracer: EntryTraces,
         reads: Arc<LocalReads>,
     ) -> LogStore {
-        let (retention, is_starting) = Default::default();
-        LogStore { log, durable, retention, tracer, reads, is_starting, _token: None }
+        let (retention, reconfigured, is_starting) = Default::default();
+        LogStore { log, durable, retention, reconfigured, tracer, reads, is_starting, _token: None }
     }
 
     /// Returns a store for one openraft instance. `tracker` counts it for as long as any task of
@@ -208,6 +211,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 && let Some(trace) = command.trace.take()
             {
                 spans.push(self.tracer.append(log_id_from_open(&entry.log_id), *trace));
+            }
+            if matches!(entry.payload, EntryPayload::Membership(_)) {
+                self.reconfigured.notify_one();
             }
             entry_from_open(entry)
         };

@@ -25,8 +25,9 @@ impl Participants {
         (Participants { sender, seen: None }, receiver)
     }
 
-    pub(crate) fn observe(&mut self, metrics: &OpenMetrics) {
-        let Some(id) = metrics.membership_config.log_id() else { return };
+    /// Publishes any change, and returns whether the latest membership is applied.
+    pub(crate) fn observe(&mut self, metrics: &OpenMetrics) -> bool {
+        let Some(id) = metrics.membership_config.log_id() else { return false };
         let is_applied = metrics.last_applied.as_ref().is_some_and(|applied| applied >= id);
         let seen = (id.index(), is_applied);
         // Called very often, but the membership rarely changes.
@@ -34,6 +35,7 @@ impl Participants {
             self.seen = Some(seen);
             self.update(ids(metrics.membership_config.membership()), is_applied);
         }
+        is_applied
     }
 
     fn update(&mut self, newest: BTreeSet<MemberId>, is_applied: bool) {

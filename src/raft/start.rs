@@ -190,7 +190,8 @@ impl Raft {
             clock: super::WallClock::new(),
             retention: log.retention.clone(),
         }));
-        tokio::spawn(leadership::run(deps.id, supervisor, contact.clone(), (out, participants_tx)));
+        let events = (contact.clone(), log.reconfigured.clone());
+        tokio::spawn(leadership::run(deps.id, supervisor, events, (out, participants_tx)));
         let incoming = RaftService::new(raft.clone(), contact.clone(), deps.storage, log);
         Ok((raft, incoming, FirstElection::new(contact, deps.timing, !deps.seed)))
     }
