@@ -41,7 +41,7 @@ split = $(subst $(comma), ,$(1))
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare optimised run-build build quick run cluster demo compose deb deb-test systemd-test test test-fast test-long rust-tests rust-tests-long
 .PHONY: release release-test arm64-test reproducible-test
-.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap simulate-read-modes
+.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap simulate-read-modes simulate-batching
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -241,6 +241,11 @@ simulate-witness:
 simulate-read-modes:
 	@$(MAKE) --no-print-directory simulate MODE=leader-lease
 	@$(MAKE) --no-print-directory simulate MODE=commit-wait
+
+# The leader holds concurrent proposals for long, whatever the load.
+simulate-batching: setup
+	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),300)' \
+	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture --ignored with_held_proposals
 
 simulate-gray:
 	@$(MAKE) --no-print-directory simulate GRAY=1 SEEDS=$(or $(SEEDS),300)

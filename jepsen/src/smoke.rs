@@ -86,7 +86,7 @@ pub enum Bug {
     Clients,
 }
 
-pub const CONTROLS: [Control; 16] = [
+pub const CONTROLS: [Control; 17] = [
     Control {
         name: "fsync is a no-op",
         bug: Bug::NoFsync,
@@ -140,6 +140,11 @@ pub const CONTROLS: [Control; 16] = [
     Control {
         name: "a small batch is applied out of order",
         bug: Bug::Failpoint("inline-apply-reordered=return"),
+        smoke: smoke(Workload::Mix, Nemesis::None, 8),
+    },
+    Control {
+        name: "held proposals are appended twice",
+        bug: Bug::Failpoint("batch-interval-ms=return(20);held-proposals-repeated=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {

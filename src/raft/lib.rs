@@ -5,6 +5,7 @@
 
 mod applied;
 mod apply;
+mod batching;
 mod clock;
 mod config;
 mod connectivity;
@@ -117,6 +118,8 @@ struct Inner {
     suspicions: election::suspicion::Suspicions,
     log: raft_log::LogReader,
     retention: log_store::BackupRetentionPoint,
+    append_time: log_store::AppendTime,
+    batcher: batching::Batcher,
     clock: WallClock,
     reads: Arc<LocalReads>,
 }

@@ -6,8 +6,9 @@ use std::{
     ops::RangeBounds,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use arc_swap::ArcSwapOption;
@@ -18,7 +19,7 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage},
     type_config::alias::{LogIdOf, VoteOf},
 };
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use super::{
@@ -46,12 +47,27 @@ type DurableFn = Arc<dyn Fn() -> Option<LogId> + Send + Sync>;
 /// If set, the backup still needs all entries after this one. Index 0 retains the whole log.
 pub(super) type BackupRetentionPoint = Arc<ArcSwapOption<LogId>>;
 
+/// How long the latest append took to become durable. Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct AppendTime(Arc<AtomicU64>);
+
+impl AppendTime {
+    pub(super) fn get(&self) -> Duration {
+        Duration::from_micros(self.0.load(Ordering::Relaxed))
+    }
+
+    fn set(&self, time: Duration) {
+        self.0.store(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+}
+
 /// The Raft log store. Never purges entries that are not yet durable in the state machine.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     log: Log,
     durable: DurableFn,
     pub(super) retention: BackupRetentionPoint,
+    pub(super) append_time: AppendTime,
     /// Notified when a membership entry is appended, or a snapshot is about to be installed.
     pub(super) reconfigured: Arc<Notify>,
     tracer: EntryTraces,
@@ -69,8 +85,18 @@ impl LogStore {
         tracer: EntryTraces,
         reads: Arc<LocalReads>,
     ) -> LogStore {
-        let (retention, reconfigured, is_starting) = Default::default();
-        LogStore { log, durable, retention, reconfigured, tracer, reads, is_starting, _token: None }
+        let (retention, append_time, reconfigured, is_starting) = Default::default();
+        LogStore {
+            log,
+            durable,
+            retention,
+            append_time,
+            reconfigured,
+            tracer,
+            reads,
+            is_starting,
+            _token: None,
+        }
     }
 
     /// Returns a store for one openraft instance. `tracker` counts it for as long as any task of
@@ -220,9 +246,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Vec<_> = entries.into_iter().map(convert).collect();
         entries.iter().for_each(|entry| self.reads.on_append(entry));
         let _stalls = fail::has_failpoints() && entries.iter().any(stalls_sync);
+        let (start, append_time) = (Instant::now(), self.append_time.clone());
         let flushed = move |result| {
             fail::fail_point!("sync-stalled", _stalls, |_| ());
             drop(spans);
+            append_time.set(start.elapsed());
             callback.io_completed(result);
         };
         self.log.append(entries, Box::new(flushed));

@@ -189,6 +189,8 @@ impl Raft {
             reads: deps.reads,
             clock: super::WallClock::new(),
             retention: log.retention.clone(),
+            append_time: log.append_time.clone(),
+            batcher: Default::default(),
         }));
         let events = (contact.clone(), log.reconfigured.clone());
         tokio::spawn(leadership::run(deps.id, supervisor, events, (out, participants_tx)));

@@ -254,6 +254,35 @@ fn detects_premature_proposal_retry() {
     assert_detected(Bug::None, 100);
 }
 
+/// Makes the leader hold concurrent proposals. Simulated members use no CPU time, so it rarely
+/// would otherwise. The interval is long enough for faults to begin and end within it.
+fn hold_proposals() {
+    fail::cfg("batch-interval-ms", "return(150)").unwrap();
+}
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
+fn invariants_hold_with_held_proposals() {
+    hold_proposals();
+    check_invariants(|seed| run(seed, VOTERS, Bug::None), SEEDS);
+}
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
+fn detects_repeated_held_proposals() {
+    hold_proposals();
+    fail::cfg("held-proposals-repeated", "return").unwrap();
+    assert_detected(Bug::None, 20);
+}
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
+fn detects_overtaken_held_proposals() {
+    hold_proposals();
+    fail::cfg("held-proposals-overtaken", "return").unwrap();
+    assert_detected(Bug::None, 100);
+}
+
 #[test]
 #[ignore = "sets a process-wide failpoint"]
 fn detects_key_count_missing_deletes() {

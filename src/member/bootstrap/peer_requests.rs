@@ -212,7 +212,7 @@ impl PeerRequestHandler {
                 return ProposeReply { refused: (0..count).collect(), ..Default::default() };
             }
             *latest = req.connection;
-            self.raft.submit(req.term, propose.commands, traces(&propose.traces)).await
+            self.raft.submit_batched(req.term, propose.commands, traces(&propose.traces)).await
         };
         propose_reply(results.await)
     }
