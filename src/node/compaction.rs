@@ -147,8 +147,7 @@ impl Compactions {
         let mut compactor = Compactor::default();
         while !raft.is_stopped() {
             match self.step(&storage, &mut compactor).await {
-                Ok(true) if self.is_behind() => tokio::task::yield_now().await,
-                Ok(true) => tokio::time::sleep(self.0.settings.compaction_sleep_interval).await,
+                Ok(true) => tokio::task::yield_now().await,
                 Ok(false) => self.0.wake.notified().await,
                 // The same error will stop the applier, and with it the member.
                 Err(error) => {
@@ -249,6 +248,12 @@ impl Compactions {
             self.lock().target.take_if(|rev| *rev == target);
             self.0.done.send_replace(Some(target));
             self.report_finished(target);
+        } else if !self.is_behind() {
+            let interval = self.0.settings.compaction_sleep_interval;
+            let least = least_duration(step.removed, revisions, interval);
+            if let Some(rest) = least.checked_sub(start.elapsed()) {
+                tokio::time::sleep(rest).await;
+            }
         }
         Ok(())
     }
@@ -274,6 +279,13 @@ impl Compactions {
     }
 }
 
+/// Returns how long a step must last, so that at most `limit` revisions are removed per `interval`.
+/// A step that only scans counts as a tenth of a batch.
+fn least_duration(removed: u64, limit: usize, interval: Duration) -> Duration {
+    let batches = (removed as f64 / limit as f64).max(0.1);
+    Duration::try_from_secs_f64(interval.as_secs_f64() * batches).unwrap_or(Duration::MAX)
+}
+
 fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
     if queue.len() == HASHES_MAX {
         queue.pop_front();
@@ -285,6 +297,13 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
 mod tests {
     use super::*;
     use store::mvcc::test_store::Store;
+
+    #[test]
+    fn step_lasts_in_proportion_to_the_revisions_removed() {
+        let millis = |removed| least_duration(removed, 1000, Duration::from_secs(1)).as_millis();
+        assert_eq!([0, 100, 500, 1000].map(millis), [100, 100, 500, 1000]);
+        assert_eq!(least_duration(200, 1, Duration::MAX), Duration::MAX);
+    }
 
     /// Under full write load a hash is always due. If removal waits for all due hashes, or keeps
     /// yielding to requests, compacted history is removed more slowly than it is written.

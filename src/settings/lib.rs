@@ -167,7 +167,7 @@ settings! {
         compaction_batch_limit: i64 = "1000",
             "Maximum number of revisions deleted per compaction batch.";
         compaction_sleep_interval: Duration = "0s" or "10ms",
-            "Pause between compaction batches. 0 means 10ms.";
+            "Least time that a compaction takes for each batch of revisions. 0 means 10ms.";
         watch_progress_notify_interval: Duration = "10m" or "10m",
             "Interval between progress notifications on idle watches.";
         warning_apply_duration: Duration = "100ms",
