@@ -24,6 +24,8 @@ pub struct Batch<'a> {
     changes: Overlay,
     key_changes: Vec<KeyChange>,
     uncounted_up_to: Option<Revision>,
+    /// Size of the rows given to [`Batch::delete_stored`].
+    removed_bytes: u64,
     /// Pending updates to the latest-version cache, in order.
     version_changes: Vec<(Fingerprint, Change)>,
     seek: RefCell<SeekState<'a>>,
@@ -51,9 +53,18 @@ impl<'a> Batch<'a> {
         let changes = Overlay::new();
         let key_changes = Vec::new();
         let version_changes = Vec::new();
-        let (uncounted_up_to, seek) = Default::default();
+        let (uncounted_up_to, removed_bytes, seek) = Default::default();
         let layers = snapshot.layers().to_vec();
-        Batch { snapshot, layers, changes, key_changes, uncounted_up_to, version_changes, seek }
+        Batch {
+            snapshot,
+            layers,
+            changes,
+            key_changes,
+            uncounted_up_to,
+            removed_bytes,
+            version_changes,
+            seek,
+        }
     }
 
     pub fn put(&mut self, table: Table, key: &[u8], value: impl Into<Bytes>) {
@@ -71,6 +82,12 @@ impl<'a> Batch<'a> {
     pub fn delete(&mut self, table: Table, key: &[u8]) {
         self.changes.insert(table.key(key), None);
         self.track(table, key, Change::Removed);
+    }
+
+    /// Deletes a row that is stored with `value`, and subtracts it from the size in use.
+    pub fn delete_stored(&mut self, table: Table, key: &[u8], value: &[u8]) {
+        self.delete(table, key);
+        self.removed_bytes += (1 + key.len() + value.len()) as u64;
     }
 
     /// Adds all rows of a bulk deletion, in constant time.
@@ -156,6 +173,9 @@ impl<'a> Batch<'a> {
             generation.enqueue(self.layers.split_off(inherited))
         };
         self.snapshot.invalidate();
+        if self.removed_bytes > 0 && result.is_ok() {
+            generation.accounting.live.record_removal(self.removed_bytes);
+        }
         result
     }
 

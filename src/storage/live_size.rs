@@ -1,5 +1,5 @@
 //! The size of the live rows. RocksDB does not know the size of a row that a tombstone hides, so it
-//! is measured by a scan, and later writes are added to the result.
+//! is measured by a scan, and later changes of known size are applied to the result.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -19,10 +19,10 @@ pub(super) struct LiveSize(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Total bytes written since the store was opened.
-    written: u64,
+    /// Bytes written since the store was opened, less those of removed rows whose size was known.
+    written: i64,
     /// The last result, and the value of `written` at its start.
-    measured: Option<(u64, u64)>,
+    measured: Option<(u64, i64)>,
     /// Estimated bytes that were deleted or overwritten since that start.
     obsolete: u64,
     started: Option<Instant>,
@@ -32,14 +32,19 @@ struct State {
 impl LiveSize {
     pub(super) fn record_write(&self, bytes: u64, obsolete: u64) {
         let mut state = self.lock();
-        state.written += bytes;
+        state.written += bytes.cast_signed();
         state.obsolete = state.obsolete.saturating_add(obsolete);
+    }
+
+    /// Subtracts removed rows at once: on a large store, the next scan may be many minutes away.
+    pub(super) fn record_removal(&self, bytes: u64) {
+        self.lock().written -= bytes.cast_signed();
     }
 
     /// Returns the size, or `None` before the first scan.
     pub(super) fn bytes(&self) -> Option<u64> {
         let state = self.lock();
-        state.measured.map(|(bytes, written)| bytes + (state.written - written))
+        state.measured.map(|(bytes, written)| bytes.saturating_add_signed(state.written - written))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -117,6 +122,10 @@ mod tests {
             later.put(Table::Revisions, &[200], vec![0; 98]);
             later.write().unwrap();
             assert_eq!(storage.sizes().in_use, live + 100);
+            let mut removal = snapshot.batch();
+            removal.delete_stored(Table::Revisions, &[200], &[0; 98]);
+            removal.write().unwrap();
+            assert_eq!(storage.sizes().in_use, live, "without another scan");
         }
     }
 }

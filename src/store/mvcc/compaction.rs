@@ -171,7 +171,7 @@ fn remove(
             batch.delete(Table::Versions, &tables::version_key(&key, rev.main));
         }
         if is_dead || !is_latest {
-            batch.delete(Table::Revisions, row_key);
+            batch.delete_stored(Table::Revisions, row_key, row);
             removed += 1;
         }
         cursor.step()?;
