@@ -24,6 +24,7 @@ pub mod kv;
 mod lease;
 mod local_client;
 mod lock;
+mod log_sampler;
 mod maintenance;
 mod membership;
 pub mod method;

@@ -1,4 +1,4 @@
-//! Request logging: every unary RPC at debug level, and slow ones always. The formatting is
+//! Request logging: every unary RPC at debug level, and otherwise the slow ones. The formatting is
 //! hand-written to match etcd's log lines.
 
 use std::{
@@ -15,6 +15,7 @@ use crate::grpc::{
     RpcResult,
     credentials::remote,
     kv::{Kv, large_response},
+    log_sampler::LogSampler,
 };
 use base::{
     proto::etcdserverpb::{
@@ -30,6 +31,9 @@ use settings::Settings;
 use store::mvcc::txn::is_read_only;
 
 pub(crate) const KV: &str = "etcdserverpb.KV";
+
+static SLOW_REQUESTS: LogSampler = LogSampler::new();
+static SLOW_READS: LogSampler = LogSampler::new();
 
 /// Times one RPC for the request log.
 pub(crate) struct RequestLog {
@@ -76,7 +80,7 @@ impl RequestLog {
     fn log(&self, slow: Duration, stats: impl FnOnce() -> Stats) {
         let took = self.start.elapsed();
         let (is_debug, is_slow) = (tracing::enabled!(tracing::Level::DEBUG), is_slow(took, slow));
-        if !is_debug && !is_slow {
+        if !(is_debug || is_slow && SLOW_REQUESTS.admits(self.start + took)) {
             return;
         }
         let stats = stats();
@@ -122,7 +126,7 @@ impl RequestLog {
         response: impl FnOnce() -> Result<String, String>,
     ) {
         let took = self.start.elapsed();
-        if !is_slow(took, slow) {
+        if !is_slow(took, slow) || !SLOW_READS.admits(self.start + took) {
             return;
         }
         let (response, error) = match response() {
