@@ -10,10 +10,12 @@ mod debug;
 mod drain;
 mod executor;
 mod exposition;
+mod first_catch_up;
 pub mod gateway;
 mod go_away;
 mod gzip;
 mod health;
+mod listener;
 mod metrics;
 mod process;
 mod serve;
@@ -37,8 +39,10 @@ pub use self::{
     access::{Access, AllowList},
     connection_limit::ConnectionLimiter,
     debug::DebugRoutes,
+    first_catch_up::first_catch_up,
+    listener::Listener,
     metrics::{Feature, Metrics},
-    serve::{HttpConfig, Listener, ListenerServices, ServiceSet, TlsSource, serve},
+    serve::{HttpConfig, ListenerServices, ServiceSet, TlsSource, serve},
     waiting::router as waiting_router,
 };
 use crate::grpc::version;

@@ -20,18 +20,18 @@ use tokio::io::ReadBuf;
 use self::hpack::Table;
 
 /// The HTTP/2 client connection preface.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-const FRAME_HEADER_BYTES: usize = 9;
+pub(super) const FRAME_HEADER_BYTES: usize = 9;
 /// The largest payload that every HTTP/2 endpoint accepts.
-const FRAME_BYTES_MAX: usize = 16 << 10;
+pub(super) const FRAME_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum frame bytes buffered for one header block. Higher than the server's header size limit,
 /// so that real requests hit that limit first.
 const BLOCK_BYTES_MAX: usize = 2 << 20;
 
 /// Frame types.
-const HEADERS: u8 = 1;
+pub(super) const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 
 /// Frame flags.

@@ -1,12 +1,6 @@
 //! The accept loop: connections, TLS and graceful shutdown.
 
-use std::{
-    convert::Infallible,
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -27,7 +21,6 @@ use hyper_util::{
 use rustls::{ServerConfig, server::Acceptor};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, UnixListener},
     time::{sleep, timeout},
 };
 use tokio_rustls::LazyConfigAcceptor;
@@ -39,7 +32,9 @@ use super::{
     connection_limit::{ConnectionLimiter, Slot},
     drain::DrainOnDrop,
     executor::{InlineExecutor, Spawner},
+    first_catch_up::read_until_request,
     go_away::LIMIT_EXCEEDED,
+    listener::{Listener, Socket},
     socket::AcceptedSocket,
 };
 use crate::grpc::{CertificateName, GrpcRoutes, is_grpc};
@@ -118,12 +113,6 @@ const HEADER_LINES_MAX: usize = 4096;
 /// It offers `h2`, which gRPC clients require, and `http/1.1`.
 pub type TlsSource = Arc<dyn Fn() -> BoxFuture<'static, Arc<ServerConfig>> + Send + Sync>;
 
-/// A bound socket.
-pub enum Listener {
-    Tcp(TcpListener),
-    Unix(UnixListener),
-}
-
 /// The services of a listener: gRPC, and HTTP routes for all other requests.
 #[derive(Clone)]
 pub struct ListenerServices {
@@ -168,6 +157,8 @@ pub struct ServiceSet {
     pub secure: Option<(TlsSource, ListenerServices)>,
     /// Takes failed TLS handshakes.
     pub auditor: Option<Auditor>,
+    /// The token of [`first_catch_up`](super::first_catch_up()), if clients must wait for it.
+    pub caught_up: Option<CancellationToken>,
 }
 
 impl From<Router> for ServiceSet {
@@ -217,56 +208,6 @@ async fn accept_loop(
         tracing::warn!(connections = connections.len(), "timed out draining connections");
         abort.cancel();
         connections.wait().await;
-    }
-}
-
-/// An accepted connection.
-enum Socket {
-    Tcp(tokio::net::TcpStream, SocketAddr),
-    Unix(tokio::net::UnixStream),
-}
-
-impl Listener {
-    /// Returns the TCP port, or `None` for a Unix socket.
-    pub fn local_port(&self) -> Option<u16> {
-        match self {
-            Listener::Tcp(listener) => listener.local_addr().ok().map(|local| local.port()),
-            Listener::Unix(_) => None,
-        }
-    }
-
-    /// Accepts a connection, then acquires its slot. This order avoids evicting a connection when
-    /// no client is waiting.
-    async fn next(&self, limiter: &ConnectionLimiter) -> io::Result<(Socket, Slot)> {
-        let socket = self.accept().await?;
-        Ok((socket, limiter.acquire().await))
-    }
-
-    async fn accept(&self) -> io::Result<Socket> {
-        match self {
-            Listener::Tcp(listener) => {
-                let (socket, addr) = listener.accept().await?;
-                // If the peer has disconnected, the first read reports it.
-                let _ = socket.set_nodelay(true);
-                // Unwrap IPv4-mapped addresses from a dual-stack socket.
-                let addr = match addr.ip().to_canonical() {
-                    IpAddr::V4(ip) => SocketAddr::from((ip, addr.port())),
-                    IpAddr::V6(_) => addr,
-                };
-                Ok(Socket::Tcp(socket, addr))
-            }
-            Listener::Unix(listener) => Ok(Socket::Unix(listener.accept().await?.0)),
-        }
-    }
-
-    /// Closes the listener, and removes the file of a Unix socket.
-    fn close(self) {
-        if let Listener::Unix(listener) = &self
-            && let Ok(address) = listener.local_addr()
-            && let Some(path) = address.as_pathname()
-        {
-            let _ = std::fs::remove_file(path); // best effort; the next start cleans up
-        }
     }
 }
 
@@ -381,12 +322,20 @@ impl Server {
             };
         }
         let slot = socket.slot().clone();
+        let consumed = match self.services.caught_up.as_ref().filter(|done| !done.is_cancelled()) {
+            Some(done) => tokio::select! {
+                consumed = read_until_request(&mut socket, done) => consumed,
+                () = slot.evicted() => return,
+            },
+            None => Vec::new(),
+        };
         let (client, expiry) = client.map(|client| (client.name, client.expiry)).unzip();
         let service = ConnService { svc, addr, client, slot: slot.clone() };
         let spawner = Spawner::default();
         let builder = builder(self.config, spawner.clone());
         let mut rpcs = InlineExecutor::new(spawner);
-        let socket = TokioIo::new(CoalescingWriter::new(socket.with_authority_filter(), addr));
+        let socket =
+            TokioIo::new(CoalescingWriter::new(socket.with_authority_filter(consumed), addr));
         let connection = builder.serve_connection_with_upgrades(socket, service);
         let mut connection = std::pin::pin!(connection);
         let outcome = tokio::select! {

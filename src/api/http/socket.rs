@@ -48,8 +48,12 @@ impl<S: AsyncRead + Unpin> AcceptedSocket<S> {
     }
 
     /// Strips invalid `:authority` headers from incoming requests. See [`AuthorityFilter`].
-    pub(super) fn with_authority_filter(mut self) -> AcceptedSocket<S> {
+    /// `consumed` is what has been read from this socket so far, and is read again.
+    pub(super) fn with_authority_filter(mut self, consumed: Vec<u8>) -> AcceptedSocket<S> {
         let mut filter = Box::new(AuthorityFilter::default());
+        if !consumed.is_empty() {
+            filter.push(&consumed);
+        }
         if let ReadAhead::Byte(byte) = self.ahead {
             filter.push(&[byte]);
         }

@@ -97,8 +97,10 @@ impl Ports {
         if let Source::Files(files) = &clients.config.clients.tls {
             config.name_source = files.name_source;
         }
+        let caught_up = Some(http::first_catch_up(&clients.node.status, shutdown));
         for port in self.bound {
             let services = port.services(clients, tls.as_ref());
+            let services = ServiceSet { caught_up: caught_up.clone(), ..services };
             let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
             listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));
         }
@@ -127,7 +129,7 @@ impl Ports {
             let services = ServiceSet {
                 plain: service(false),
                 secure: tls.clone().zip(service(true)),
-                auditor: None,
+                ..ServiceSet::default()
             };
             let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
             listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));

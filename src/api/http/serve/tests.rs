@@ -6,7 +6,7 @@ use axum::routing::any;
 use rustls_pki_types::{PrivateKeyDer, ServerName};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, UnixStream},
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
     sync::Notify,
     task::JoinHandle,
 };
@@ -49,9 +49,7 @@ async fn name(client: Option<axum::Extension<CertificateName>>) -> String {
 
 async fn start(tls: Option<TlsSource>) -> TestServer {
     let services = match tls {
-        Some(tls) => {
-            ServiceSet { plain: None, secure: Some((tls, router().into())), auditor: None }
-        }
+        Some(tls) => ServiceSet { secure: Some((tls, router().into())), ..ServiceSet::default() },
         None => router().into(),
     };
     start_with(services, ConnectionLimiter::new(100)).await
@@ -359,7 +357,7 @@ async fn serves_tls_and_plaintext_on_one_port() {
     let services = ServiceSet {
         plain: Some(router().into()),
         secure: Some((tls, router().into())),
-        auditor: None,
+        ..ServiceSet::default()
     };
     let server = start_with(services, ConnectionLimiter::new(100)).await;
     check_page(&get(TcpStream::connect(server.address).await.unwrap(), "/page").await);
@@ -401,4 +399,27 @@ async fn connection_survives_many_unread_small_frames() {
     ];
     socket.write_all(&frames.concat()).await.unwrap();
     assert!(read_until(&mut socket, b"a page").await.ends_with("a page"));
+}
+
+#[tokio::test]
+async fn new_member_sends_settings_only_for_a_request_or_once_it_has_caught_up() {
+    let done = CancellationToken::new();
+    let services = ServiceSet { caught_up: Some(done.clone()), ..router().into() };
+    let server = start_with(services, ConnectionLimiter::new(100)).await;
+    let mut waiting = TcpStream::connect(server.address).await.unwrap();
+    let empty_settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    waiting.write_all(&[crate::http::authority::PREFACE, &empty_settings].concat()).await.unwrap();
+
+    check_page(&get(TcpStream::connect(server.address).await.unwrap(), "/page").await);
+    let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
+    let mut health = HealthClient::new(endpoint.connect().await.unwrap());
+    health.check(HealthCheckRequest::default()).await.unwrap();
+    assert_eq!(waiting.try_read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+
+    done.cancel();
+    // The acknowledgement shows that the bytes read while it waited have reached the connection.
+    let (acknowledgement, mut received) = ([0, 0, 0, 4, 1, 0, 0, 0, 0], Vec::new());
+    while !received.windows(9).any(|frame| frame == acknowledgement) {
+        assert_ne!(waiting.read_buf(&mut received).await.unwrap(), 0);
+    }
 }

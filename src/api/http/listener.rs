@@ -1,0 +1,66 @@
+//! The bound sockets on which clients connect.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+};
+
+use tokio::net::{TcpListener, UnixListener};
+
+use super::connection_limit::{ConnectionLimiter, Slot};
+
+/// A bound socket.
+pub enum Listener {
+    Tcp(TcpListener),
+    Unix(UnixListener),
+}
+
+/// An accepted connection.
+pub(super) enum Socket {
+    Tcp(tokio::net::TcpStream, SocketAddr),
+    Unix(tokio::net::UnixStream),
+}
+
+impl Listener {
+    /// Returns the TCP port, or `None` for a Unix socket.
+    pub fn local_port(&self) -> Option<u16> {
+        match self {
+            Listener::Tcp(listener) => listener.local_addr().ok().map(|local| local.port()),
+            Listener::Unix(_) => None,
+        }
+    }
+
+    /// Accepts a connection, then acquires its slot. This order avoids evicting a connection when
+    /// no client is waiting.
+    pub(super) async fn next(&self, limiter: &ConnectionLimiter) -> io::Result<(Socket, Slot)> {
+        let socket = self.accept().await?;
+        Ok((socket, limiter.acquire().await))
+    }
+
+    async fn accept(&self) -> io::Result<Socket> {
+        match self {
+            Listener::Tcp(listener) => {
+                let (socket, addr) = listener.accept().await?;
+                // If the peer has disconnected, the first read reports it.
+                let _ = socket.set_nodelay(true);
+                // Unwrap IPv4-mapped addresses from a dual-stack socket.
+                let addr = match addr.ip().to_canonical() {
+                    IpAddr::V4(ip) => SocketAddr::from((ip, addr.port())),
+                    IpAddr::V6(_) => addr,
+                };
+                Ok(Socket::Tcp(socket, addr))
+            }
+            Listener::Unix(listener) => Ok(Socket::Unix(listener.accept().await?.0)),
+        }
+    }
+
+    /// Closes the listener, and removes the file of a Unix socket.
+    pub(super) fn close(self) {
+        if let Listener::Unix(listener) = &self
+            && let Ok(address) = listener.local_addr()
+            && let Some(path) = address.as_pathname()
+        {
+            let _ = std::fs::remove_file(path); // best effort; the next start cleans up
+        }
+    }
+}
