@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 page=docs/reference/benchmarks/kubernetes.md
-all=(scenario load connections list-and-watch control-plane)
+all=(scenario load large-store replace-member connections list-and-watch control-plane)
 [ $# -gt 0 ] || set -- "${all[@]}"
 for name; do
     [[ " ${all[*]} " == *" $name "* ]] || { echo "unknown row '$name'; valid rows: ${all[*]}" >&2; exit 2; }

@@ -10,6 +10,7 @@ KUBERNETES_LOAD = peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tes
 	-etcd "$${ETCD-$$peers/etcd}" -results '$(abspath $(RESULTS))'
 
 .PHONY: kubernetes kubernetes-storage kubernetes-integration kubernetes-up kubernetes-scenario
+.PHONY: kubernetes-large-store kubernetes-replace-member
 .PHONY: kubernetes-scenario-small kubernetes-load kubernetes-connections kubernetes-list-and-watch
 .PHONY: kubernetes-control-plane kubernetes-kubeadm kubernetes-migration kubernetes-regions kubernetes-fields
 
@@ -30,6 +31,14 @@ kubernetes-storage:
 # Load of 1,000 and 5,000 nodes, and the maximum node count (30 minutes).
 kubernetes-load:
 	$(KUBERNETES_LOAD) requests $(LOAD)
+
+# Compacts 12 GiB on a member with 2 GiB of memory, under load (root; 30 GB of disk; 15 minutes).
+kubernetes-large-store:
+	$(KUBERNETES_LOAD) large-store $(LOAD)
+
+# Replaces one of three members with 4 GiB each, under the load of 5,000 nodes (20 GB of disk; 10 minutes).
+kubernetes-replace-member:
+	$(KUBERNETES_LOAD) replace-member $(LOAD)
 
 # 600 watches and 2,500 idle connections per member (5 minutes).
 kubernetes-connections:

@@ -21,6 +21,8 @@ const usage = `usage: load [FLAGS] MODE [FLAGS OF THE MODE]
 modes:
   requests       what nodes, pods and API servers ask, on a schedule of its own (open loop)
   builds         the same requests on two builds in short turns, to resolve small differences
+  large-store    one member with a store far beyond its memory limit is compacted under those requests
+  replace-member a member of a large store is replaced under those requests
   connections    memory and processor time of a member that holds watches and idle connections
   list-and-watch how late a watch is while its connection carries big lists
   through        a real control plane, whose nodes renew leases while pods come and go
@@ -42,6 +44,8 @@ type setup struct {
 var modes = map[string]func(*flag.FlagSet) func(context.Context, *setup) error{
 	"requests":       requestsMode,
 	"builds":         buildsMode,
+	"large-store":    largeStoreMode,
+	"replace-member": replaceMemberMode,
 	"connections":    connectionsMode,
 	"list-and-watch": listAndWatchMode,
 	"through":        throughMode,

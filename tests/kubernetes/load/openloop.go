@@ -45,6 +45,8 @@ type openLoop struct {
 	// What is due earlier is sent and not counted.
 	counted time.Duration
 	send    func(context.Context, arrival, note) error
+	// If set, closing it ends the schedule early.
+	stop <-chan struct{}
 }
 
 // note takes what came of a request that another one entails.
@@ -69,6 +71,10 @@ func (o *openLoop) run(
 		return nil
 	})
 	for _, one := range all {
+		if o.isStopped() {
+			duration = 0
+			break
+		}
 		if one.at >= o.counted {
 			if err := startCounting(); err != nil {
 				return nil, err
@@ -104,6 +110,15 @@ func (o *openLoop) run(
 	ended()
 	waiting.Wait()
 	return r, ctx.Err()
+}
+
+func (o *openLoop) isStopped() bool {
+	select {
+	case <-o.stop:
+		return true
+	default:
+		return false
+	}
 }
 
 func (o *openLoop) one(ctx context.Context, r *record, a arrival, due time.Time, counted bool) {

@@ -28,7 +28,7 @@ type plan struct {
 	seed                uint64
 }
 
-// take defines the flags of the workload, which the modes `requests` and `builds` share.
+// take defines the flags of the workload, which all modes with a schedule share.
 func (p *plan) take(flags *flag.FlagSet, window time.Duration) {
 	flags.DurationVar(&p.warm, "warm", 10*time.Second, "load before what is counted")
 	flags.DurationVar(&p.window, "window", window, "load that is counted")

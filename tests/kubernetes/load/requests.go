@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/kubernetes"
 )
@@ -287,6 +288,10 @@ func (s *apiServer) compact(ctx context.Context, also note) error {
 	if to > 0 {
 		began := time.Now()
 		_, err := s.own.Compact(ctx, to)
+		// The task of `large-store` compacts further than the API servers.
+		if errors.Is(err, rpctypes.ErrCompacted) && s.sharesCompaction {
+			err = nil
+		}
 		also(compact, began, err)
 	}
 	return nil

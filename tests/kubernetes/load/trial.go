@@ -14,6 +14,8 @@ import (
 type workload struct {
 	stored   size
 	requests []arrival
+	// Further flags of the members.
+	flags []string
 }
 
 // trial is a new cluster that is ready for one workload: its store is filled, and its watches are open.
@@ -28,7 +30,7 @@ func prepareTrial(ctx context.Context, s *setup, of server, load workload) (*tri
 	if deaths := number(load.requests, podGet); deaths > load.stored.pods {
 		return nil, fmt.Errorf("%d pods are too few: %d end", load.stored.pods, deaths)
 	}
-	c, err := s.start(ctx, of)
+	c, err := s.start(ctx, of, load.flags...)
 	if err != nil {
 		return nil, err
 	}

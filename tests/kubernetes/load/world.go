@@ -84,6 +84,8 @@ type apiServer struct {
 	// What it knows of the compactions of all.
 	compacting             sync.Mutex
 	compactions, compactAt int64
+	// Whether another client compacts too.
+	sharesCompaction bool
 }
 
 // world is a control plane: what it has stored, and the API servers.
