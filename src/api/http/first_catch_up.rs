@@ -3,8 +3,8 @@
 //! A gRPC client uses an endpoint once it has the server's HTTP/2 SETTINGS. It would then send a
 //! share of its calls to a member that can only redirect them, which delays all of them and fails
 //! those that it does not retry, such as RangeStream. etcd does not respond at all until it has
-//! caught up. Here only the SETTINGS wait, and only until the first request, so probes and
-//! `orrery status` still get a response.
+//! caught up. Here only the SETTINGS of TLS connections wait, and only until the first request, so
+//! probes and `orrery status` still get a response.
 
 use std::time::Duration;
 

@@ -157,7 +157,7 @@ pub struct ServiceSet {
     pub secure: Option<(TlsSource, ListenerServices)>,
     /// Takes failed TLS handshakes.
     pub auditor: Option<Auditor>,
-    /// The token of [`first_catch_up`](super::first_catch_up()), if clients must wait for it.
+    /// The token of [`first_catch_up`](super::first_catch_up()), if TLS clients must wait for it.
     pub caught_up: Option<CancellationToken>,
 }
 
@@ -235,7 +235,7 @@ impl Server {
     }
 
     async fn open(
-        self,
+        mut self,
         mut socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
         addr: Option<SocketAddr>,
     ) {
@@ -252,6 +252,8 @@ impl Server {
             }
             (_, secure) => secure.is_some(),
         };
+        // The kubelet's gRPC probes, which never use TLS, would fail and restart the member.
+        self.services.caught_up.take_if(|_| !is_secure);
         match (plain, secure) {
             (_, Some((tls, svc))) if is_secure => self.serve_tls(socket, tls, svc, addr).await,
             (Some(svc), _) => self.serve_http(socket, svc, addr, None).await,

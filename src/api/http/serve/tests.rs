@@ -403,18 +403,24 @@ async fn connection_survives_many_unread_small_frames() {
 
 #[tokio::test]
 async fn new_member_sends_settings_only_for_a_request_or_once_it_has_caught_up() {
-    let done = CancellationToken::new();
-    let services = ServiceSet { caught_up: Some(done.clone()), ..router().into() };
+    let (done, (tls, trusted)) = (CancellationToken::new(), certificates());
+    let (secure, caught_up) = (Some((tls, router().into())), Some(done.clone()));
+    let services = ServiceSet { secure, caught_up, ..router().into() };
     let server = start_with(services, ConnectionLimiter::new(100)).await;
-    let mut waiting = TcpStream::connect(server.address).await.unwrap();
-    let empty_settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    waiting.write_all(&[crate::http::authority::PREFACE, &empty_settings].concat()).await.unwrap();
+    let preface = [crate::http::authority::PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
+    let mut waiting = connect_tls(server.address, &trusted, &[b"h2"]).await;
+    waiting.write_all(&preface).await.unwrap();
 
-    check_page(&get(TcpStream::connect(server.address).await.unwrap(), "/page").await);
-    let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
-    let mut health = HealthClient::new(endpoint.connect().await.unwrap());
-    health.check(HealthCheckRequest::default()).await.unwrap();
-    assert_eq!(waiting.try_read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    check_page(&get(connect_tls(server.address, &trusted, &[]).await, "/page").await);
+    let client_tls = ClientTlsConfig::new()
+        .ca_certificate(Certificate::from_pem(trusted.pem()))
+        .domain_name("localhost");
+    let endpoint = Endpoint::from_shared(format!("https://{}", server.address)).unwrap();
+    check_grpc(endpoint.tls_config(client_tls).unwrap().connect().await.unwrap()).await;
+    let mut probe = TcpStream::connect(server.address).await.unwrap();
+    probe.write_all(&preface).await.unwrap();
+    probe.read_u8().await.expect("a connection without TLS does not wait");
+    assert!(waiting.read_u8().now_or_never().is_none());
 
     done.cancel();
     // The acknowledgement shows that the bytes read while it waited have reached the connection.
