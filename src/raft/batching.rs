@@ -40,6 +40,8 @@ pub(crate) struct Batcher {
 struct HeldBatch {
     term: u64,
     commands: Vec<Bytes>,
+    /// Total size of `commands`.
+    bytes: usize,
     traces: Vec<(usize, TraceContext)>,
     /// Each caller's number of commands, in order, and the channel for their outcomes.
     callers: Vec<(usize, oneshot::Sender<Outcomes>)>,
@@ -64,12 +66,14 @@ impl Raft {
     ) -> impl Future<Output = Outcomes> + Send + use<> {
         let (count, now) = (commands.len(), Instant::now());
         let mut held = self.0.batcher.held.lock().await;
-        let earlier = held.as_ref().map_or(&[][..], |batch| &batch.commands);
         let due = {
-            let bytes = earlier.iter().chain(&commands).map(Bytes::len).sum();
+            let (held_count, held_bytes) =
+                held.as_ref().map_or((0, 0), |batch| (batch.commands.len(), batch.bytes));
+            let unapplied = self.committed_index().saturating_sub(self.0.applied.index());
             let mut pacer = self.0.batcher.pacer();
+            pacer.record_unapplied(usize::try_from(unapplied).unwrap_or(usize::MAX));
             pacer.record_arrival(count, now);
-            pacer.hold_until(earlier.len() + count, bytes, now)
+            pacer.hold_until(held_count + count, held_bytes + total_bytes(&commands), now)
         };
         let overtakes = held.is_some() && is_overtaken();
         if let Some(due) = due.filter(|_| held.is_none()) {
@@ -111,7 +115,7 @@ impl Raft {
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Future<Output = Outcomes> + Send + use<> {
         let (count, start) = (commands.len(), Instant::now());
-        let bytes = commands.iter().map(Bytes::len).sum();
+        let bytes = total_bytes(&commands);
         let is_sample = self.0.batcher.pacer().record_submission(count, bytes, start);
         let in_flight = InFlight { raft: self.clone(), count };
         let outcomes = self.submit(term, commands, traces).await;
@@ -119,7 +123,7 @@ impl Raft {
             let outcomes = outcomes.await;
             if is_sample && outcomes.iter().all(Result::is_ok) {
                 let (raft, latency) = (&in_flight.raft, start.elapsed());
-                let waiting = raft.waiting_time().unwrap_or(Duration::MAX);
+                let waiting = raft.waiting_time();
                 raft.0.batcher.pacer().record_latency(latency, waiting);
             }
             outcomes
@@ -151,8 +155,8 @@ impl Batcher {
 
 impl HeldBatch {
     fn new(term: u64, timer: oneshot::Sender<()>) -> HeldBatch {
-        let (commands, traces, callers) = Default::default();
-        HeldBatch { term, commands, traces, callers, timer: Some(timer) }
+        let (commands, bytes, traces, callers) = Default::default();
+        HeldBatch { term, commands, bytes, traces, callers, timer: Some(timer) }
     }
 
     /// Adds one caller's commands. `traces` has positions within them.
@@ -164,6 +168,7 @@ impl HeldBatch {
         let (offset, count) = (self.commands.len(), commands.len());
         let own = traces.into_iter().filter(|(position, _)| *position < count);
         self.traces.extend(own.map(|(position, trace)| (offset + position, trace)));
+        self.bytes += total_bytes(&commands);
         self.commands.append(&mut commands);
         let (sender, outcomes) = oneshot::channel();
         self.callers.push((count, sender));
@@ -175,6 +180,10 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         self.raft.0.batcher.pacer().record_completion(self.count);
     }
+}
+
+fn total_bytes(commands: &[Bytes]) -> usize {
+    commands.iter().map(Bytes::len).sum()
 }
 
 /// Sends each caller its part of a batch's outcomes.
@@ -213,7 +222,7 @@ mod tests {
         let mut first = batch.push(commands(&["a", "b"]), Vec::new());
         drop(batch.push(commands(&["c"]), Vec::new()));
         let mut third = batch.push(commands(&["d"]), Vec::new());
-        assert_eq!(batch.commands, commands(&["a", "b", "c", "d"]));
+        assert_eq!((batch.commands, batch.bytes), (commands(&["a", "b", "c", "d"]), 4));
         distribute(vec![Ok(()), Err(Unknown), Ok(()), Err(NotLeader)], batch.callers);
         assert_eq!(first.try_recv(), Ok(vec![Ok(()), Err(Unknown)]));
         assert_eq!(third.try_recv(), Ok(vec![Err(NotLeader)]));

@@ -6,9 +6,9 @@
 //! that neither the disk nor the network explains. It is zero unless at least one more proposal
 //! arrives in that time, so a fast or lightly loaded cluster holds nothing.
 //!
-//! A batch leaves early once it is large, or has as many proposals as have been pending together
-//! since the previous one left. Clients that wait for each response can send no more than that. The
-//! proposals of a single such client are never held.
+//! A batch leaves early once it is large, or has as many proposals as have been uncommitted at
+//! once since the previous one left. Clients that wait for each response can send no more than
+//! that. A single such client has only one, and so is not held.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ const FACTOR_PER_ARRIVAL: f64 = 3.0;
 const FACTOR_MAX: f64 = 6.0;
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
 
-/// Proposals that must be pending together before one is held. A single client can account for two,
-/// because a follower may respond before the leader has applied the entry.
+/// Proposals that must be uncommitted at once before one is held. A single client can account for
+/// two, because the pacer learns of a commit a little later than the follower that responds.
 const CONCURRENCY_MIN: usize = 3;
 
 /// Proposals at which a batch is not held: their own cost outweighs that of the append.
@@ -51,7 +51,9 @@ pub(super) struct Pacer {
     last_submission: Option<Instant>,
     /// Proposals that are submitted and not yet applied.
     in_flight: usize,
-    /// The most proposals that were in flight or held at once since the last submission.
+    /// Entries that are committed and not yet applied. Followers may have responded to them.
+    unapplied: usize,
+    /// The most proposals that were uncommitted at once since the last submission.
     peak: usize,
 }
 
@@ -63,6 +65,7 @@ impl Default for Pacer {
             last_arrival: None,
             last_submission: None,
             in_flight: 0,
+            unapplied: 0,
             peak: 0,
         }
     }
@@ -76,6 +79,11 @@ impl Pacer {
         self.gap += (elapsed - count.min(SAMPLES) as f64 * self.gap) / SAMPLES as f64;
     }
 
+    /// Records how many entries the leader's apply is behind its commit index.
+    pub(super) fn record_unapplied(&mut self, count: usize) {
+        self.unapplied = count;
+    }
+
     /// Returns until when to hold the `count` waiting proposals, which have `bytes` in total, or
     /// `None` to submit them now.
     pub(super) fn hold_until(
@@ -84,7 +92,7 @@ impl Pacer {
         bytes: usize,
         now: Instant,
     ) -> Option<Instant> {
-        self.peak = self.peak.max(self.in_flight + count);
+        self.peak = self.peak.max(self.uncommitted() + count);
         let due = self.last_submission? + self.interval();
         let expects_more = self.peak >= CONCURRENCY_MIN && count < self.peak;
         (due > now && expects_more && !is_full(count, bytes)).then_some(due)
@@ -94,8 +102,8 @@ impl Pacer {
     /// lone proposal is not worth the measurement, and a full batch takes longer than most.
     pub(super) fn record_submission(&mut self, count: usize, bytes: usize, now: Instant) -> bool {
         self.last_submission = Some(now);
+        self.peak = self.uncommitted() + count;
         self.in_flight += count;
-        self.peak = self.in_flight;
         self.in_flight > 1 && !is_full(count, bytes)
     }
 
@@ -105,10 +113,18 @@ impl Pacer {
     }
 
     /// Records the time from a batch's submission until it was applied, of which the disk and the
-    /// network explain `waiting`.
-    pub(super) fn record_latency(&mut self, latency: Duration, waiting: Duration) {
+    /// network explain `waiting`. `None` ends all holding at once.
+    pub(super) fn record_latency(&mut self, latency: Duration, waiting: Option<Duration>) {
+        let Some(waiting) = waiting else {
+            self.processing = 0.0;
+            return;
+        };
         let sample = (latency.as_secs_f64() - waiting.as_secs_f64()).clamp(-SAMPLE_MAX, SAMPLE_MAX);
         self.processing += (sample - self.processing) / SAMPLES as f64;
+    }
+
+    fn uncommitted(&self) -> usize {
+        self.in_flight.saturating_sub(self.unapplied)
     }
 
     /// Returns the time to keep between two submissions.
@@ -148,7 +164,7 @@ mod tests {
         for _ in 0..1000 {
             now += Duration::from_secs(1) / rate;
             pacer.record_arrival(1, now);
-            pacer.record_latency(latency, waiting);
+            pacer.record_latency(latency, Some(waiting));
         }
         pacer.record_submission(in_flight, 0, now);
         (pacer, now)
@@ -169,9 +185,15 @@ mod tests {
 
     #[test]
     fn slow_disks_and_networks_cause_no_interval() {
-        for waiting in [200 * MS, Duration::MAX] {
-            assert_eq!(loaded(5000, 200 * MS, waiting, 0).0.interval(), Duration::ZERO);
-        }
+        assert_eq!(loaded(5000, 200 * MS, 200 * MS, 0).0.interval(), Duration::ZERO);
+    }
+
+    #[test]
+    fn one_batch_without_a_waiting_time_ends_the_interval() {
+        let (mut pacer, _) = loaded(5000, 20 * MS, MS, 0);
+        assert_eq!(pacer.interval(), INTERVAL_MAX);
+        pacer.record_latency(20 * MS, None);
+        assert_eq!(pacer.interval(), Duration::ZERO);
     }
 
     #[test]
@@ -206,6 +228,19 @@ mod tests {
             pacer.record_completion(1);
         }
         pacer.record_completion(1);
+        assert_eq!(pacer.hold_until(1, 0, now), None);
+    }
+
+    #[test]
+    fn never_holds_a_single_client_while_the_leader_applies_slowly() {
+        let (mut pacer, now) = loaded(2000, 20 * MS, MS, 1);
+        for unapplied in 1..=10 {
+            pacer.record_unapplied(unapplied);
+            assert_eq!(pacer.hold_until(1, 0, now), None, "{unapplied}");
+            pacer.record_submission(1, 0, now);
+        }
+        pacer.record_completion(11);
+        pacer.record_unapplied(0);
         assert_eq!(pacer.hold_until(1, 0, now), None);
     }
 
