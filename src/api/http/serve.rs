@@ -235,7 +235,7 @@ impl Server {
     }
 
     async fn open(
-        mut self,
+        self,
         mut socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
         addr: Option<SocketAddr>,
     ) {
@@ -252,11 +252,11 @@ impl Server {
             }
             (_, secure) => secure.is_some(),
         };
-        // The kubelet's gRPC probes, which never use TLS, would fail and restart the member.
-        self.services.caught_up.take_if(|_| !is_secure);
         match (plain, secure) {
             (_, Some((tls, svc))) if is_secure => self.serve_tls(socket, tls, svc, addr).await,
-            (Some(svc), _) => self.serve_http(socket, svc, addr, None).await,
+            // No wait for the first catch-up: the kubelet's gRPC probes, which never use TLS, would
+            // fail and restart the member.
+            (Some(svc), _) => self.serve_http(socket, svc, addr, None, None).await,
             (None, _) => {}
         }
     }
@@ -287,7 +287,9 @@ impl Server {
                 // Also ends a WebSocket, which outlives its HTTP connection.
                 let end = client.as_ref().and_then(|client| client.expiry);
                 let socket = tls::Expiring::new(socket, end.map(|end| end.plus(EXPIRY_GRACE)));
-                return self.serve_http(AcceptedSocket::new(socket, slot), svc, addr, client).await;
+                let socket = AcceptedSocket::new(socket, slot);
+                let caught_up = self.services.caught_up.clone();
+                return self.serve_http(socket, svc, addr, client, caught_up).await;
             }
             Ok(Err(error)) => error,
             Err(_) => io::Error::new(io::ErrorKind::TimedOut, "i/o timeout"),
@@ -316,6 +318,7 @@ impl Server {
         svc: ListenerServices,
         addr: Option<SocketAddr>,
         client: Option<ClientCertificate>,
+        caught_up: Option<CancellationToken>,
     ) {
         if self.config.is_get_only {
             let first = timeout(HANDSHAKE_TIMEOUT, socket.peek_byte());
@@ -324,7 +327,7 @@ impl Server {
             };
         }
         let slot = socket.slot().clone();
-        let consumed = match self.services.caught_up.as_ref().filter(|done| !done.is_cancelled()) {
+        let consumed = match caught_up.as_ref().filter(|done| !done.is_cancelled()) {
             Some(done) => tokio::select! {
                 consumed = read_until_request(&mut socket, done) => consumed,
                 () = slot.evicted() => return,
