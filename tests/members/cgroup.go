@@ -74,17 +74,6 @@ func (g *Cgroup) Remove() {
 	_ = os.RemoveAll(g.home)
 }
 
-// PeakResident returns the largest resident size that a running process has had, in bytes.
-func (p *Process) PeakResident() (int64, error) {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.Command.Process.Pid))
-	if err != nil {
-		return 0, err
-	}
-	var kibibytes int64
-	_, err = fmt.Sscan(restOfLine(string(status), "VmHWM:"), &kibibytes)
-	return kibibytes << 10, err
-}
-
 // restOfLine returns what follows the first marker up to the end of its line, or "" if there is none.
 func restOfLine(text, marker string) string {
 	_, rest, _ := strings.Cut(text, marker)

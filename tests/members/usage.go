@@ -16,6 +16,8 @@ type Usage struct {
 	CPU time.Duration
 	// Resident, and of that what no file backs, both in bytes.
 	Resident, Anonymous int64
+	// The largest resident size since the process started, in bytes.
+	PeakResident int64
 	// The threads that run, by their ID.
 	threads map[string]thread
 }
@@ -55,7 +57,8 @@ func readUsage(stat, status string) (Usage, error) {
 		ticks += one
 	}
 	used := Usage{CPU: time.Duration(ticks) * time.Second / clockTicksPerSecond}
-	for name, to := range map[string]*int64{"VmRSS:": &used.Resident, "RssAnon:": &used.Anonymous} {
+	sizes := map[string]*int64{"VmRSS:": &used.Resident, "RssAnon:": &used.Anonymous, "VmHWM:": &used.PeakResident}
+	for name, to := range sizes {
 		_, rest, found := strings.Cut(status, "\n"+name)
 		fields := strings.Fields(rest)
 		if !found || len(fields) == 0 {

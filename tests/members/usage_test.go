@@ -8,9 +8,9 @@ import (
 
 func TestUsageIsReadFromProc(t *testing.T) {
 	stat := "12 (a (b) c) S 1 1 1 0 -1 0 0 0 0 0 250 50 0 0 20 0 9 0 0 0 0\n"
-	status := "Name:\ta\nVmRSS:\t    2048 kB\nRssAnon:\t 1024 kB\n"
+	status := "Name:\ta\nVmHWM:\t 4096 kB\nVmRSS:\t    2048 kB\nRssAnon:\t 1024 kB\n"
 	got, err := readUsage(stat, status)
-	want := Usage{CPU: 3 * time.Second, Resident: 2 << 20, Anonymous: 1 << 20}
+	want := Usage{CPU: 3 * time.Second, Resident: 2 << 20, Anonymous: 1 << 20, PeakResident: 4 << 20}
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}

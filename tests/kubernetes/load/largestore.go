@@ -94,7 +94,7 @@ func (o *operation) compactLargeStore(ctx context.Context, s *setup, of server, 
 			return err
 		}
 		// The load has written meanwhile.
-		if freed := before - after; freed < int64(rewritten)*secretBytes/2 {
+		if freed := before - after; freed < int64(rewritten)*secretBytes*3/4 {
 			return fmt.Errorf("the compaction has freed only %d bytes", freed)
 		}
 		return steps.time("check", func() error { return stored.check(ctx, client) })
@@ -102,7 +102,7 @@ func (o *operation) compactLargeStore(ctx context.Context, s *setup, of server, 
 	if err != nil {
 		return nil, err
 	}
-	peak, err := member.Process.PeakResident()
-	steps.row("peak RSS, MiB", figure(mebibytes(peak)))
+	used, err := member.Process.Usage()
+	steps.row("peak RSS, MiB", figure(mebibytes(used.PeakResident)))
 	return result, err
 }

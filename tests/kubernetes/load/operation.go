@@ -58,11 +58,11 @@ func (o *operation) prepare(ctx context.Context, s *setup, of server) (*trial, w
 func (o *operation) run(ctx context.Context, t *trial, load workload, task func(context.Context) error) (*outcome, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	w, loop := t.world, o.openLoop(o.warm)
+	loop := o.openLoop(o.warm)
 	finished := make(chan struct{})
 	var failure error
 	isStarted := false
-	loop.send, loop.stop = w.send, finished
+	loop.send, loop.stop = t.world.send, finished
 	r, err := loop.run(ctx, load.requests, o.warm+o.window, func() {
 		isStarted = true
 		t.watches.counting.Store(true)
@@ -84,12 +84,7 @@ func (o *operation) run(ctx context.Context, t *trial, load workload, task func(
 	if err := errors.Join(err, failure); err != nil {
 		return nil, t.explain(err)
 	}
-	result := &outcome{Server: w.cluster.of.name, Nodes: w.size.leases, Verbs: map[string]summary{}}
-	if err := t.watches.settle(ctx, w); err != nil {
-		result.WatchFault = err.Error()
-	}
-	result.count(r, t.watches, w)
-	return result, nil
+	return t.conclude(ctx, r), nil
 }
 
 // stopwatch lists the durations of a task's steps.

@@ -91,8 +91,8 @@ func (o *operation) replaceFollower(ctx context.Context, s *setup, steps *stopwa
 	if err != nil {
 		return nil, err
 	}
-	peak, err := member.Process.PeakResident()
-	steps.row("peak RSS of the new member, MiB", figure(mebibytes(peak)))
+	used, err := member.Process.Usage()
+	steps.row("peak RSS of the new member, MiB", figure(mebibytes(used.PeakResident)))
 	return result, errors.Join(err, sameHashes(ctx, admin, c.Endpoints()))
 }
 

@@ -88,6 +88,15 @@ func (t *trial) run(ctx context.Context, loop openLoop, requests []arrival, dura
 	if err := errors.Join(err, errBefore, errAfter); err != nil {
 		return nil, t.explain(err)
 	}
+	o := t.conclude(ctx, r)
+	o.use(before, after, own)
+	o.tell(os.Stderr)
+	return o, ctx.Err()
+}
+
+// conclude waits for the watches to catch up, and returns the outcome of the recorded requests.
+func (t *trial) conclude(ctx context.Context, r *record) *outcome {
+	w := t.world
 	o := &outcome{
 		Server: w.cluster.of.name, Nodes: w.size.leases, Filling: t.filling.Seconds(),
 		Verbs: map[string]summary{}, Threads: map[string]float64{},
@@ -96,9 +105,7 @@ func (t *trial) run(ctx context.Context, loop openLoop, requests []arrival, dura
 		o.WatchFault = err.Error()
 	}
 	o.count(r, t.watches, w)
-	o.use(before, after, own)
-	o.tell(os.Stderr)
-	return o, ctx.Err()
+	return o
 }
 
 // number returns how many of the requests have a verb.
