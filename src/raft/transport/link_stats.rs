@@ -23,6 +23,15 @@ impl Peers {
         self.inner.peers().get(&member).and_then(|peer| peer.round_trips.lowest())
     }
 
+    /// Returns the part of the round-trip time that the network causes at present, or `None` if the
+    /// member is not connected.
+    pub fn network_round_trip(&self, member: MemberId) -> Option<Duration> {
+        self.connected(member)?;
+        let peers = self.inner.peers();
+        let round_trips = &peers.get(&member)?.round_trips;
+        round_trips.sustained().or_else(|| round_trips.lowest())
+    }
+
     /// Returns how many replies and pongs the member has sent.
     pub fn replies(&self, member: MemberId) -> u64 {
         self.inner.peers().get(&member).map_or(0, |peer| peer.replies.load(Ordering::Relaxed))

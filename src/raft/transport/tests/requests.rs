@@ -37,6 +37,24 @@ async fn round_trips_each_request_type() {
     check(Request::Call(bytes("who")), Reply::Call(bytes("1"))).await;
 }
 
+/// Otherwise a quorum that needs a distant member would seem as close as before.
+#[tokio::test]
+async fn disconnected_member_has_no_network_round_trip() {
+    let (one, two) = pair().await;
+    let wait_until = async |is_known: bool| {
+        let changed = async {
+            while one.peers.network_round_trip(two.id).is_some() != is_known {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, changed).await.unwrap();
+    };
+    wait_until(true).await;
+    two.peers.shutdown().await;
+    wait_until(false).await;
+    assert!(one.peers.lowest_round_trip(two.id).is_some());
+}
+
 #[tokio::test]
 async fn slow_request_does_not_block_others() {
     let (one, two) = pair().await;
