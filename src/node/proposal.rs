@@ -212,7 +212,9 @@ impl Proposer {
     ) -> Result<ApplyResult, Error> {
         let trace = traces::current();
         loop {
-            redirect::wait_until_serving(deadline).await?;
+            // No entry has that index, so the wait ends only when Raft stops.
+            let stopped = || self.0.raft.applied().wait(u64::MAX);
+            redirect::wait_until_serving(deadline, stopped).await?;
             redirect::begin_effect();
             let mut waiter = self.0.pending.register(id);
             let proposal = Proposal { id, command: command.clone(), trace };
