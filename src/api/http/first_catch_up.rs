@@ -15,44 +15,68 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::authority::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, HEADERS, PREFACE};
-use member::StatusHandle;
+use base::sync::watch;
+use member::{ServingMode, StatusHandle};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Election timeouts without a leader after which the member accepts all clients, so that
-/// `etcdctl endpoint status` can diagnose it.
+/// Election timeouts without a leader after which the member accepts all clients until it has one
+/// again, so that `etcdctl endpoint status` can diagnose it.
 const LEADERLESS_ELECTIONS: u32 = 2;
 
-/// Returns a token that is cancelled once this member has its initial state or cannot get it, and
-/// when `shutdown` is. Must be called within a runtime.
-pub fn first_catch_up(status: &StatusHandle, shutdown: &CancellationToken) -> CancellationToken {
-    let (status, done) = (status.clone(), shutdown.child_token());
-    let is_catching_up = move || {
+/// Returns whether new connections must wait, which changes until this member has its initial
+/// state. A learner that `is_joining`, and so gets itself promoted, also waits for that, because it
+/// rejects watches and writes. Must be called within a runtime.
+pub fn first_catch_up(
+    status: &StatusHandle,
+    is_joining: bool,
+    shutdown: &CancellationToken,
+) -> watch::Receiver<bool> {
+    let status = status.clone();
+    let must_wait = move || {
+        let awaits_promotion = is_joining && status.serving_mode() == ServingMode::Learner;
         let patience = status.timing().election * LEADERLESS_ELECTIONS;
-        !status.has_initial_state() && status.leaderless_for() < patience
+        (!status.has_initial_state() || awaits_promotion)
+            .then(|| status.leaderless_for() < patience)
     };
-    let guard = done.clone().drop_guard();
-    if is_catching_up() {
-        tokio::spawn(done.clone().run_until_cancelled_owned(async move {
-            let _guard = guard;
-            while is_catching_up() {
-                sleep(POLL_INTERVAL).await;
-            }
-        }));
-    }
-    done
+    publish(must_wait, shutdown)
 }
 
-/// Reads from `socket` until the client has begun a request or closed the connection, or `done` is
-/// cancelled. Returns the bytes read. An error is left for the next read to report.
+/// Publishes the results of `must_wait` until it returns `None` or `shutdown` is cancelled, and
+/// then `false`.
+fn publish(
+    mut must_wait: impl FnMut() -> Option<bool> + Send + 'static,
+    shutdown: &CancellationToken,
+) -> watch::Receiver<bool> {
+    let (sender, receiver) = watch::channel(must_wait().unwrap_or(false));
+    let shutdown = shutdown.clone();
+    tokio::spawn(async move {
+        while let Some(must_wait) = must_wait().filter(|_| !shutdown.is_cancelled()) {
+            sender.send_if_changed(must_wait);
+            sleep(POLL_INTERVAL).await;
+        }
+        sender.send_replace(false);
+    });
+    receiver
+}
+
+/// Reads from `socket` until the client has begun a request or closed the connection, or
+/// `must_wait` is false. Returns the bytes read. An error is left for the next read to report.
 pub(super) async fn read_until_request(
     socket: &mut (impl AsyncRead + Unpin),
-    done: &CancellationToken,
+    mut must_wait: watch::Receiver<bool>,
 ) -> Vec<u8> {
     let mut received = Vec::new();
-    while awaits_settings(&received)
-        && let Some(Ok(1..)) = done.run_until_cancelled(socket.read_buf(&mut received)).await
-    {}
+    let read = async {
+        while awaits_settings(&received) && matches!(socket.read_buf(&mut received).await, Ok(1..))
+        {
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = must_wait.wait_for(|must_wait| !must_wait) => (),
+        () = read => (),
+    }
     received
 }
 
@@ -78,6 +102,19 @@ mod tests {
 
     const SETTINGS: &[u8] = &[0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 4, 0, 1, 0, 0];
     const REQUEST: &[u8] = &[0, 0, 1, HEADERS, 4, 0, 0, 0, 1];
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_wait_again_once_the_leader_is_back() {
+        let (state, current) = watch::channel(Some(true));
+        let mut must_wait = publish(move || *current.borrow(), &CancellationToken::new());
+        assert!(*must_wait.borrow());
+        for (next, expected) in [(Some(false), false), (Some(true), true), (None, false)] {
+            state.send_replace(next);
+            sleep(2 * POLL_INTERVAL).await;
+            assert_eq!(*must_wait.borrow_and_update(), expected, "{next:?}");
+        }
+        assert!(must_wait.changed().await.is_err(), "the polling has ended");
+    }
 
     #[test]
     fn only_http2_without_a_request_waits() {

@@ -38,7 +38,7 @@ use super::{
     socket::AcceptedSocket,
 };
 use crate::grpc::{CertificateName, GrpcRoutes, is_grpc};
-use base::tls;
+use base::{sync::watch, tls};
 use node::{AuditEvent, Auditor, Client};
 use settings::Settings;
 
@@ -157,8 +157,8 @@ pub struct ServiceSet {
     pub secure: Option<(TlsSource, ListenerServices)>,
     /// Takes failed TLS handshakes.
     pub auditor: Option<Auditor>,
-    /// The token of [`first_catch_up`](super::first_catch_up()), if TLS clients must wait for it.
-    pub caught_up: Option<CancellationToken>,
+    /// Whether TLS clients must wait for the [`first_catch_up`](super::first_catch_up()).
+    pub must_wait: Option<watch::Receiver<bool>>,
 }
 
 impl From<Router> for ServiceSet {
@@ -288,8 +288,8 @@ impl Server {
                 let end = client.as_ref().and_then(|client| client.expiry);
                 let socket = tls::Expiring::new(socket, end.map(|end| end.plus(EXPIRY_GRACE)));
                 let socket = AcceptedSocket::new(socket, slot);
-                let caught_up = self.services.caught_up.clone();
-                return self.serve_http(socket, svc, addr, client, caught_up).await;
+                let must_wait = self.services.must_wait.clone();
+                return self.serve_http(socket, svc, addr, client, must_wait).await;
             }
             Ok(Err(error)) => error,
             Err(_) => io::Error::new(io::ErrorKind::TimedOut, "i/o timeout"),
@@ -318,7 +318,7 @@ impl Server {
         svc: ListenerServices,
         addr: Option<SocketAddr>,
         client: Option<ClientCertificate>,
-        caught_up: Option<CancellationToken>,
+        must_wait: Option<watch::Receiver<bool>>,
     ) {
         if self.config.is_get_only {
             let first = timeout(HANDSHAKE_TIMEOUT, socket.peek_byte());
@@ -327,9 +327,9 @@ impl Server {
             };
         }
         let slot = socket.slot().clone();
-        let consumed = match caught_up.as_ref().filter(|done| !done.is_cancelled()) {
-            Some(done) => tokio::select! {
-                consumed = read_until_request(&mut socket, done) => consumed,
+        let consumed = match must_wait {
+            Some(must_wait) => tokio::select! {
+                consumed = read_until_request(&mut socket, must_wait) => consumed,
                 () = slot.evicted() => return,
             },
             None => Vec::new(),

@@ -97,10 +97,11 @@ impl Ports {
         if let Source::Files(files) = &clients.config.clients.tls {
             config.name_source = files.name_source;
         }
-        let caught_up = Some(http::first_catch_up(&clients.node.status, shutdown));
+        let is_joining = clients.config.admin.joins();
+        let must_wait = Some(http::first_catch_up(&clients.node.status, is_joining, shutdown));
         for port in self.bound {
             let services = port.services(clients, tls.as_ref());
-            let services = ServiceSet { caught_up: caught_up.clone(), ..services };
+            let services = ServiceSet { must_wait: must_wait.clone(), ..services };
             let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
             listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));
         }

@@ -403,9 +403,9 @@ async fn connection_survives_many_unread_small_frames() {
 
 #[tokio::test]
 async fn new_member_sends_settings_only_for_a_request_or_once_it_has_caught_up() {
-    let (done, (tls, trusted)) = (CancellationToken::new(), certificates());
-    let (secure, caught_up) = (Some((tls, router().into())), Some(done.clone()));
-    let services = ServiceSet { secure, caught_up, ..router().into() };
+    let ((is_catching_up, must_wait), (tls, trusted)) = (watch::channel(true), certificates());
+    let (secure, must_wait) = (Some((tls, router().into())), Some(must_wait));
+    let services = ServiceSet { secure, must_wait, ..router().into() };
     let server = start_with(services, ConnectionLimiter::new(100)).await;
     let preface = [crate::http::authority::PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
     let mut waiting = connect_tls(server.address, &trusted, &[b"h2"]).await;
@@ -422,7 +422,7 @@ async fn new_member_sends_settings_only_for_a_request_or_once_it_has_caught_up()
     probe.read_u8().await.expect("a connection without TLS does not wait");
     assert!(waiting.read_u8().now_or_never().is_none());
 
-    done.cancel();
+    is_catching_up.send_replace(false);
     // The acknowledgement shows that the bytes read while it waited have reached the connection.
     let (acknowledgement, mut received) = ([0, 0, 0, 4, 1, 0, 0, 0, 0], Vec::new());
     while !received.windows(9).any(|frame| frame == acknowledgement) {
