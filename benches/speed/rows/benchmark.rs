@@ -6,7 +6,7 @@ use tokio::process::Command;
 use super::Metrics;
 use crate::{
     keys::Keys,
-    measurement::{Metric, Unit},
+    measurement::{Metric, Target, Unit},
     testbed::Env,
 };
 use testkit::members::Setup;
@@ -31,7 +31,8 @@ pub(super) async fn measure(env: &Env) -> Metrics {
         let cpu = (run.cpu_seconds()? - before) / total as f64;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let mut all = parse_report(&String::from_utf8_lossy(&output.stdout))?;
-        all.push(Metric::new("CPU time", Unit::Seconds, cpu));
+        let target = Target::RatioAtMost(if part == "put" { 0.33 } else { 1.0 });
+        all.push(Metric::new("CPU time", Unit::Seconds, cpu).target(target));
         metrics.extend(all.into_iter().map(|m| m.label(part)));
     }
     Ok(metrics)

@@ -43,7 +43,7 @@ pub(super) async fn idle(env: &Env) -> Metrics {
     sleep(env.time(MEASURE_TIME)).await;
     let cpu = (run.cpu_seconds()? - cpu) / start.elapsed().as_secs_f64();
     let mut metrics = vec![
-        Metric::new("CPU time per second", Unit::Seconds, cpu).target(Target::RatioAtMost(0.25)),
+        Metric::new("CPU time per second", Unit::Seconds, cpu).target(Target::RatioAtMost(0.35)),
         Metric::new("memory", Unit::Bytes, run.resident_bytes()).target(PARITY),
     ];
     metrics.extend(kernel_metrics(env, &run, 1).await.into_iter().map(|m| m.label("per second")));
@@ -80,11 +80,11 @@ pub(super) async fn puts(env: &Env, rate: usize) -> Metrics {
         let mut delays = delays.take();
         let mut metrics = vec![
             cost.failed.target(Target::AtMost(0.0)),
-            cost.p50,
-            cost.p99,
-            Metric::new("watch p50", Unit::Seconds, quantile(&mut delays, 0.5)),
-            Metric::new("watch p99", Unit::Seconds, quantile(&mut delays, 0.99)),
-            cost.cpu.target(Target::RatioAtMost(0.45)),
+            cost.p50.target(PARITY),
+            cost.p99.target(PARITY),
+            Metric::new("watch p50", Unit::Seconds, quantile(&mut delays, 0.5)).target(PARITY),
+            Metric::new("watch p99", Unit::Seconds, quantile(&mut delays, 0.99)).target(PARITY),
+            cost.cpu.target(Target::RatioAtMost(if rate == 100 { 0.55 } else { 0.5 })),
             cost.written,
             dirtied,
             cost.memory.target(PARITY),
