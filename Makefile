@@ -23,7 +23,7 @@ OWN_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),,$(filter Linux-x86_64,$(shell uname -s)-
 BUILD_ROCKSDB := deploy/rocksdb/build.sh '$(CACHE)/rocksdb'
 # Builds it if `prepare` has found no prebuilt one.
 ROCKSDB := $(if $(OWN_ROCKSDB),{ grep -q /prebuilt- .cargo/built.toml || $(BUILD_ROCKSDB) >/dev/null; },true)
-# Release builds always link the one from source.
+# Microbenchmarks always link the one from source.
 RELEASE_ENV := $(if $(OWN_ROCKSDB),ROCKSDB_LIB_DIR=$$($(BUILD_ROCKSDB) --where))
 RELEASE_ROCKSDB := $(if $(OWN_ROCKSDB),$(BUILD_ROCKSDB) >/dev/null,true)
 
@@ -41,7 +41,7 @@ split = $(subst $(comma), ,$(1))
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare optimised run-build build quick run cluster demo compose deb deb-test systemd-test test test-fast test-long rust-tests rust-tests-long
 .PHONY: release release-test arm64-test reproducible-test
-.PHONY: build-pgo check code-layout docs deny fuzz simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap simulate-read-modes simulate-batching
+.PHONY: build-pgo profile check docs deny fuzz simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap simulate-read-modes simulate-batching
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -73,10 +73,9 @@ prepare:
 	@$(if $(OWN_ROCKSDB),deploy/rocksdb/use.sh '$(CACHE)/rocksdb' '$(CARGO_TARGET_DIR)')
 	@tests/share-build.sh '$(CARGO_TARGET_DIR)'
 
-# Builds the libraries in parallel with RocksDB, since they mostly use one core. Does not strip the binary.
+# Does not strip the binary. PGO=0 builds without the stored profile, and PGO_PROFILE=FILE with another.
 optimised: prepare
-	@$(RELEASE_ROCKSDB) & $(RELEASE_ENV) cargo build --release -p orrery-cli -p orrery-tools; built=$$?; wait $$! && exit $$built
-	$(RELEASE_ENV) cargo build --release --bin orrery
+	deploy/build/optimised.sh '$(CACHE)'
 
 # Shares the dependencies of the development build. The binary goes elsewhere, since tests may be running theirs.
 # etcdctl is built meanwhile, in a pipeline, because a background job would survive Ctrl-C.
@@ -91,19 +90,14 @@ run-build: prepare
 build: optimised ## build the release binary
 	@deploy/separate-symbols.sh $(ORRERY)
 
-# PGO_PROFILE=FILE skips the training. Functions that have changed since then are optimized without a profile.
-build-pgo: setup ## build a faster release binary with profile-guided optimization (over an hour)
-ifndef PGO_PROFILE
+profile: setup ## record the profile that guides the optimization of releases (45 minutes)
+	@tests/get-go.sh >/dev/null
 	$(BUILD_SPEED)
-	binary=$$(deploy/pgo/build.sh $(PGO)) && deploy/pgo/train.sh $(CARGO_TARGET_DIR)/debug/speed $$binary $(PGO)/orrery.profdata
-endif
-	binary=$$(deploy/pgo/build.sh $(PGO) '$(or $(PGO_PROFILE),$(PGO)/orrery.profdata)') && install $$binary $(PGO)/orrery
-	@deploy/separate-symbols.sh $(PGO)/orrery && echo 'built $(PGO)/orrery'
+	binary=$$(deploy/pgo/instrument.sh $(PGO)) && deploy/pgo/train.sh $(CARGO_TARGET_DIR)/debug/speed $$binary
 
-# Records which functions the release build links together; see deploy/layout/build.rs.
-code-layout: optimised
-	command -v valgrind >/dev/null || tests/install-packages.sh valgrind
-	list=$$(deploy/layout/record.py $(ORRERY) $(PEERS)/etcdctl) && echo "$$list" >deploy/layout/functions.txt
+# Alias for compatibility.
+build-pgo: build
+	@install -D -t $(PGO) $(ORRERY) $(ORRERY).debug && echo 'built $(PGO)/orrery'
 
 quick: prepare ## build a development binary: rebuilds in seconds, runs several times slower
 	@$(ROCKSDB)

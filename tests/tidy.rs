@@ -356,3 +356,7 @@ mod edge;
 #[cfg(test)]
 #[path = "tidy/advice.rs"]
 mod advice;
+
+#[cfg(test)]
+#[path = "tidy/profile.rs"]
+mod profile;

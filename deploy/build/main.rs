@@ -3,10 +3,9 @@
 #![expect(clippy::print_stdout, reason = "cargo reads its instructions from standard output")]
 
 mod commit;
-#[path = "../layout/build.rs"]
-mod layout;
+mod link_order;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     commit::export();
-    layout::link_in_order()
+    link_order::export()
 }

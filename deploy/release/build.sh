@@ -16,6 +16,8 @@ cd "$(dirname "$0")/../.."
 . deploy/release/target.bash
 # shellcheck source=cross.bash
 . deploy/release/cross.bash
+# shellcheck source=../pgo/flags.bash
+. deploy/pgo/flags.bash
 
 for program in go jq dpkg-shlibdeps; do
     command -v $program >/dev/null || { echo "a release needs $program" >&2; exit 1; }
@@ -42,12 +44,10 @@ if [ -n "$emulator" ]; then
 fi
 
 # Paths end up in panic messages, assertions and debug information. Later mappings take precedence.
-rust_flags=(--cfg tokio_unstable)
 for mapping in "$PWD=/orrery" "$CARGO_HOME=/cargo" "$(rustc --print sysroot)=/rust" "$CARGO_TARGET_DIR=/target"; do
     rust_flags+=("--remap-path-prefix=$mapping")
 done
-CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${rust_flags[*]}")
-export CARGO_ENCODED_RUSTFLAGS CXXFLAGS="-ffile-prefix-map=$CARGO_HOME=/cargo"
+export CXXFLAGS="-ffile-prefix-map=$CARGO_HOME=/cargo"
 export CFLAGS="$CXXFLAGS -ffile-prefix-map=$CARGO_TARGET_DIR=/target"
 if [ "$arch" = arm64 ]; then
     CXXFLAGS+=' -march=armv8-a+crc+aes+crypto'
@@ -56,12 +56,14 @@ if [ "$arch" = arm64 ]; then
 fi
 
 # RocksDB is divided into units by the number of cores, which this caps.
-rocksdb() { CXX=$cxx OMP_THREAD_LIMIT=4 deploy/rocksdb/build.sh "$cache/rocksdb" "$@"; }
-ROCKSDB_LIB_DIR=$(rocksdb --where)
-export ROCKSDB_LIB_DIR
-rocksdb >/dev/null &
-cargo build "${cargo_flags[@]}" -p orrery-cli -p orrery-tools
-wait $!
+rocksdb_env=("CXX=$cxx" OMP_THREAD_LIMIT=4)
+# Only the stored profile keeps a release reproducible. The one for amd64 must exist.
+unset PGO_PROFILE
+if [ -z "$emulator" ] && { [ "$arch" = amd64 ] || [ -f "$(stored_profile)" ]; }; then
+    use_profile "$cache/pgo"
+fi
+export_rust_flags
+build_beside_rocksdb "$cache/rocksdb" "${cargo_flags[@]}"
 if [ "$arch" = amd64 ]; then
     cargo build "${cargo_flags[@]}" --bin orrery
 else
