@@ -80,6 +80,14 @@ pub(super) async fn read_until_request(
     received
 }
 
+/// Waits until `must_wait` has been false and is true again. Clients that connected meanwhile
+/// should then reconnect, and wait. Returns `None` once that cannot happen.
+pub(super) async fn waiting_resumed(must_wait: Option<watch::Receiver<bool>>) -> Option<()> {
+    let mut must_wait = must_wait?;
+    must_wait.wait_for(|must_wait| !must_wait).await.ok()?;
+    must_wait.wait_for(|must_wait| *must_wait).await.ok().map(drop)
+}
+
 /// Returns whether `received` is the start of an HTTP/2 connection without a request.
 fn awaits_settings(received: &[u8]) -> bool {
     let Some(mut frames) = received.strip_prefix(PREFACE) else {

@@ -32,7 +32,7 @@ use super::{
     connection_limit::{ConnectionLimiter, Slot},
     drain::DrainOnDrop,
     executor::{InlineExecutor, Spawner},
-    first_catch_up::read_until_request,
+    first_catch_up::{read_until_request, waiting_resumed},
     go_away::LIMIT_EXCEEDED,
     listener::{Listener, Socket},
     socket::AcceptedSocket,
@@ -327,7 +327,7 @@ impl Server {
             };
         }
         let slot = socket.slot().clone();
-        let consumed = match must_wait {
+        let consumed = match must_wait.clone() {
             Some(must_wait) => tokio::select! {
                 consumed = read_until_request(&mut socket, must_wait) => consumed,
                 () = slot.evicted() => return,
@@ -343,9 +343,15 @@ impl Server {
             TokioIo::new(CoalescingWriter::new(socket.with_authority_filter(consumed), addr));
         let connection = builder.serve_connection_with_upgrades(socket, service);
         let mut connection = std::pin::pin!(connection);
+        let must_close = async {
+            tokio::select! {
+                () = self.shutdown.cancelled() => (),
+                Some(()) = waiting_resumed(must_wait) => (),
+            }
+        };
         let outcome = tokio::select! {
             outcome = rpcs.run(connection.as_mut()) => outcome,
-            () = self.shutdown.cancelled() => {
+            () = must_close => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     outcome = rpcs.run(connection.as_mut()) => outcome,

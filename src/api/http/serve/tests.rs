@@ -428,4 +428,10 @@ async fn new_member_sends_settings_only_for_a_request_or_once_it_has_caught_up()
     while !received.windows(9).any(|frame| frame == acknowledgement) {
         assert_ne!(waiting.read_buf(&mut received).await.unwrap(), 0);
     }
+
+    is_catching_up.send_replace(true);
+    let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0];
+    while !received.windows(9).any(|frame| frame == go_away) {
+        assert_ne!(waiting.read_buf(&mut received).await.unwrap(), 0);
+    }
 }
