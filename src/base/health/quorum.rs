@@ -35,7 +35,8 @@ fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
     let alive = cluster.voters().filter(|member| cluster.is_alive(member) == Some(true)).count();
     if voters == 0 {
         let message = "No responding member has received the membership list yet.".to_owned();
-        return Some(Finding::new(Critical, Code::NoLeader, message, "Start the other members."));
+        let fix = "Start the other members, or add them to `--endpoints` if they are running.";
+        return Some(Finding::new(Critical, Code::NoLeader, message, fix));
     }
     if alive < quorum {
         let message = format!(

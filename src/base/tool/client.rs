@@ -14,7 +14,9 @@ use tonic::{
     metadata::{Ascii, MetadataValue},
     transport::Channel,
 };
-use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus::Serving, health_client::HealthClient,
+};
 
 use crate::proto::{EtcdError, diagnosis::FailureCause};
 use crate::{
@@ -36,6 +38,15 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// etcdctl's flags for TLS files.
 pub const TLS_FLAGS: DialFlags = DialFlags { cert: "cert", key: "key", trusted_ca: "cacert" };
+
+/// The state of an endpoint that responds, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Serving,
+    /// The member has a leader, but is catching up or degraded.
+    NotServing,
+    Leaderless,
+}
 
 /// Endpoints and credentials of the cluster.
 #[derive(Debug, Default, Args)]
@@ -179,15 +190,16 @@ impl Connection {
         })?
     }
 
-    /// Connects to the first endpoint that has a leader, or else to the first that responds.
+    /// Connects to the first endpoint that is healthy, or else to the first that has a leader, or
+    /// else to the first that responds.
     pub async fn dial_any(&self) -> Result<Channel, Failure> {
         self.login()?;
-        let (mut leaderless, mut failures) = (None, Vec::new());
+        let (mut fallbacks, mut failures) = (Vec::new(), Vec::new());
         for endpoint in self.endpoints() {
             match self.dial(endpoint).await {
-                Ok(channel) => match self.has_leader(&channel).await {
-                    Ok(true) => return Ok(channel),
-                    Ok(false) => leaderless = leaderless.or(Some(channel)),
+                Ok(channel) => match self.health(&channel).await {
+                    Ok(Health::Serving) => return Ok(channel),
+                    Ok(health) => fallbacks.push((health, channel)),
                     Err(msg) => failures.push(interrupted(redact_url(endpoint) + &msg)),
                 },
                 Err(failure) => failures.push(failure),
@@ -197,19 +209,24 @@ impl Connection {
         let all = failures.into_iter().reduce(|earlier, last| {
             Failure::new(last.exit, format!("{}; {}", earlier.message, last.message))
         });
-        leaderless.ok_or_else(|| all.unwrap_or_else(|| interrupted("no endpoints available")))
+        let best = fallbacks.into_iter().min_by_key(|(health, _)| *health).map(|(_, best)| best);
+        best.ok_or_else(|| all.unwrap_or_else(|| interrupted("no endpoints available")))
     }
 
-    /// Returns whether the member has a leader. The error is a suffix to append to its endpoint.
-    async fn has_leader(&self, channel: &Channel) -> Result<bool, String> {
+    /// Checks the member's health. The error is a suffix to append to its endpoint.
+    async fn health(&self, channel: &Channel) -> Result<Health, String> {
         let mut request = Request::new(HealthCheckRequest::default());
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let mut health = HealthClient::new(channel.clone());
         let resp = timeout(self.dial_timeout, health.check(request)).await;
-        let Err(status) = resp.map_err(|_| " timed out")? else { return Ok(true) };
+        let status = match resp.map_err(|_| " timed out")? {
+            Ok(resp) if resp.get_ref().status() == Serving => return Ok(Health::Serving),
+            Ok(_) => return Ok(Health::NotServing),
+            Err(status) => status,
+        };
         // Only transport errors have a source; a status sent by the member does not.
         let source = std::error::Error::source(&status).and_then(|e| e.downcast_ref());
-        source.map_or(Ok(false), |error| Err(format!(": {}", causes(error))))
+        source.map_or(Ok(Health::Leaderless), |error| Err(format!(": {}", causes(error))))
     }
 
     /// Returns a channel that connects on first use, and again after a failure.
@@ -360,5 +377,38 @@ impl tonic::service::Interceptor for TokenAuth {
             request.metadata_mut().insert("token", token);
         }
         Ok(request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::transport::{Server, server::TcpIncoming};
+    use tonic_health::{ServingStatus, server::health_reporter};
+
+    use super::*;
+
+    /// Starts a health service that also knows the service `name`, and returns its endpoint.
+    async fn endpoint(name: &str, status: ServingStatus) -> String {
+        let (reporter, service) = health_reporter();
+        reporter.set_service_status("", status).await;
+        reporter.set_service_status(name, status).await;
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = incoming.local_addr().unwrap();
+        tokio::spawn(Server::builder().serve_with_incoming(service, incoming));
+        address.to_string()
+    }
+
+    #[tokio::test]
+    async fn prefers_a_healthy_endpoint_and_otherwise_the_first() {
+        let first = endpoint("first", ServingStatus::NotServing).await;
+        for (status, expected) in
+            [(ServingStatus::Serving, "second"), (ServingStatus::NotServing, "first")]
+        {
+            let endpoints = Some(format!("{first},{}", endpoint("second", status).await));
+            let dial_timeout = Duration::from_secs(20);
+            let connection = Connection { endpoints, dial_timeout, ..Default::default() };
+            let mut health = HealthClient::new(connection.dial_any().await.unwrap());
+            health.check(HealthCheckRequest { service: expected.into() }).await.expect(expected);
+        }
     }
 }
