@@ -236,7 +236,7 @@ simulate-read-modes:
 	@$(MAKE) --no-print-directory simulate MODE=leader-lease
 	@$(MAKE) --no-print-directory simulate MODE=commit-wait
 
-# The leader holds concurrent proposals for long, whatever the load.
+# Whatever the load, the leader holds concurrent proposals for long, and members defer their writes to RocksDB.
 simulate-batching: setup
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),300)' \
 	  cargo test $(OPTIMISED) --workspace --test simulation -- --nocapture --ignored with_held_proposals

@@ -15,10 +15,15 @@ pub struct Smoke {
     pub secure: bool,
     /// `None` keeps the default.
     pub read_mode: Option<ReadMode>,
+    /// Makes a test build batch as it does under full load.
+    pub is_batching: bool,
 }
 
+/// The leader holds concurrent proposals, and members defer their writes to RocksDB.
+const BATCHING: &str = "--failpoints=batch-interval-ms=return(20);small-batches-deferred=return";
+
 /// Covers the workloads and fault kinds, with the broadest runs last.
-pub const RUNS: [Smoke; 21] = [
+pub const RUNS: [Smoke; 23] = [
     smoke(Workload::Register, Nemesis::PartitionLeader, 15),
     smoke(Workload::Register, Nemesis::Rough, 15),
     smoke(Workload::Append, Nemesis::Kill, 15).secure(),
@@ -38,6 +43,8 @@ pub const RUNS: [Smoke; 21] = [
     smoke(Workload::Register, Nemesis::Pause, 15).with(CommitWait),
     smoke(Workload::Register, Nemesis::PartitionLeader, 15).with(CommitWait),
     smoke(Workload::Mix, Nemesis::All, 20).with(CommitWait),
+    smoke(Workload::Set, Nemesis::PowerAll, 15).batching(),
+    smoke(Workload::Mix, Nemesis::All, 20).batching(),
     smoke(Workload::Mix, Nemesis::Membership, 15).secure(),
     smoke(Workload::Mix, Nemesis::All, 20),
 ];
@@ -86,7 +93,7 @@ pub enum Bug {
     Clients,
 }
 
-pub const CONTROLS: [Control; 17] = [
+pub const CONTROLS: [Control; 18] = [
     Control {
         name: "fsync is a no-op",
         bug: Bug::NoFsync,
@@ -148,6 +155,11 @@ pub const CONTROLS: [Control; 17] = [
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
+        name: "deferred writes are not visible",
+        bug: Bug::Failpoint("small-batches-deferred=return;deferred-rows-hidden=return"),
+        smoke: smoke(Workload::Mix, Nemesis::None, 8),
+    },
+    Control {
         name: "a compaction leaves replaced versions in the index",
         bug: Bug::Failpoint("replaced-versions-stay=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
@@ -179,7 +191,7 @@ pub const CONTROLS: [Control; 17] = [
 pub const CONTROL_SEEDS: u64 = 4;
 
 const fn smoke(workload: Workload, nemesis: Nemesis, seconds: u64) -> Smoke {
-    Smoke { workload, nemesis, seconds, secure: false, read_mode: None }
+    Smoke { workload, nemesis, seconds, secure: false, read_mode: None, is_batching: false }
 }
 
 impl Smoke {
@@ -187,11 +199,16 @@ impl Smoke {
     #[must_use]
     pub fn flags(&self) -> Vec<String> {
         let mode = self.read_mode.map(|mode| format!("--read-mode={}", mode.name()));
-        self.secure.then(|| "--secure".to_owned()).into_iter().chain(mode).collect()
+        let switches = [self.secure.then_some("--secure"), self.is_batching.then_some(BATCHING)];
+        switches.into_iter().flatten().map(str::to_owned).chain(mode).collect()
     }
 
     const fn with(self, mode: ReadMode) -> Smoke {
         Smoke { read_mode: Some(mode), ..self }
+    }
+
+    const fn batching(self) -> Smoke {
+        Smoke { is_batching: true, ..self }
     }
 
     const fn secure(self) -> Smoke {

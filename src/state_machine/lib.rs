@@ -8,6 +8,7 @@ mod auth;
 mod auth_cache;
 mod capacity;
 mod command;
+mod deferral;
 mod kv;
 mod lease;
 mod membership;
@@ -272,7 +273,7 @@ impl StateMachine {
         applied: &mut Vec<ApplyResult>,
     ) -> Result<bool, storage::Error> {
         let snapshot = self.storage.snapshot();
-        let mut batch = snapshot.batch();
+        let mut batch = deferral::new_batch(&snapshot, entries.len());
         let mut head = self.head;
         let mut alarms = self.alarms.clone();
         let mut membership = None;

@@ -12,6 +12,9 @@
 //! the task has written 9 and 10    up to 10               batches go directly to RocksDB again
 //! ```
 //!
+//! A [deferred](super::Batch::defer) batch is queued as well, so that its writer can prepare the
+//! next one while RocksDB inserts it.
+//!
 //! Invariants:
 //!
 //! 1. RocksDB receives whole batches, atomically and in order. A crash loses the backlog as it
@@ -19,7 +22,8 @@
 //! 2. A layer leaves the backlog only after it is written. A reader takes its layers and its
 //!    RocksDB snapshot under one lock, so it may see a change twice but never misses one.
 //! 3. The latest-version cache learns of a bulk deletion just before the deletion leaves the
-//!    backlog. Readers with layers therefore do not use that cache.
+//!    backlog, and of any other change before it enters. Readers whose layers have a bulk deletion
+//!    therefore do not use that cache.
 //! 4. A flush writes the backlog first, so the Raft log is never purged past it.
 //! 5. The backlog is bounded: beyond its limits, the writer of a batch empties it.
 
@@ -34,11 +38,19 @@ use std::{
 use tokio::sync::Notify;
 
 use super::{
-    Error, Storage, generation::Generation, layer::Layer, off_thread, tables, version_cache::Change,
+    Error, Storage,
+    generation::Generation,
+    layer::{self, Layer},
+    off_thread, tables,
+    version_cache::Change,
 };
 
 /// Limit on the keys and values that are queued behind the write in progress.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
+
+/// The same limit for a backlog without a bulk deletion. Its writes are short, unless RocksDB is
+/// overloaded, and then a longer queue would only use memory.
+const DEFERRED_BYTES_MAX: usize = 2 << 20;
 
 /// Limit on the number of layers, since a read searches each one.
 const LAYERS_MAX: usize = 32;
@@ -72,6 +84,8 @@ struct Queue {
     writing: usize,
     /// Size of the other layers, without bulk deletions.
     bytes: usize,
+    /// Whether a bulk deletion was queued since the queue was last empty.
+    had_deletion: bool,
     failure: Option<Error>,
 }
 
@@ -86,9 +100,15 @@ impl Backlog {
         self.queue().layers.is_empty()
     }
 
+    /// Returns whether [`Storage::backlog_task`] writes this backlog.
+    pub(super) fn has_task(&self) -> bool {
+        self.task.exists.load(Ordering::Relaxed)
+    }
+
     /// Returns the layers, and the RocksDB snapshot that `snapshot` takes (invariant 2).
-    pub(super) fn layers_with<T>(&self, snapshot: impl FnOnce() -> T) -> (Vec<Arc<Layer>>, T) {
+    pub(super) fn layers_with<T>(&self, snapshot: impl Fn() -> T) -> (Vec<Arc<Layer>>, T) {
         let queue = self.queue();
+        fail::fail_point!("deferred-rows-hidden", !queue.had_deletion, |_| (vec![], snapshot()));
         (queue.layers.clone(), snapshot())
     }
 
@@ -131,14 +151,14 @@ impl Generation {
                 "invariant 5: the previous batch has left {} layers",
                 queue.layers.len()
             );
+            queue.had_deletion |= layer::has_deletion(&layers);
             for layer in layers {
                 queue.push(layer);
             }
-            queue.failure.is_none()
-                && queue.bytes <= QUEUED_BYTES_MAX
-                && queue.layers.len() <= LAYERS_MAX
+            let bytes_max = if queue.had_deletion { QUEUED_BYTES_MAX } else { DEFERRED_BYTES_MAX };
+            queue.failure.is_none() && queue.bytes <= bytes_max && queue.layers.len() <= LAYERS_MAX
         };
-        if can_defer && self.backlog.task.exists.load(Ordering::Relaxed) {
+        if can_defer && self.backlog.has_task() {
             self.backlog.task.wake.notify_one();
             return Ok(());
         }
@@ -180,6 +200,7 @@ impl Generation {
         );
         queue.layers.drain(..layers.len());
         queue.writing = 0;
+        queue.had_deletion &= !queue.layers.is_empty();
         Ok(())
     }
 }
@@ -190,8 +211,9 @@ impl Storage {
         self.inner.current.load().may_stall_writes()
     }
 
-    /// Lets batches with bulk deletions return before they are in RocksDB. Returns the task that
-    /// writes them, which ends only after a failure. The next batch then reports that failure.
+    /// Lets deferred batches and those with bulk deletions return before they are in RocksDB.
+    /// Returns the task that writes them, which ends only after a failure. The next batch then
+    /// reports that failure.
     pub fn backlog_task(&self) -> impl Future<Output = ()> + Send + use<> {
         let storage = self.clone();
         let task = self.inner.engine.backlog_task.clone();

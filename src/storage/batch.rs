@@ -29,6 +29,7 @@ pub struct Batch<'a> {
     /// Pending updates to the latest-version cache, in order.
     version_changes: Vec<(Fingerprint, Change)>,
     seek: RefCell<SeekState<'a>>,
+    is_deferred: bool,
 }
 
 /// State reused across lookups of stored versions.
@@ -64,6 +65,7 @@ impl<'a> Batch<'a> {
             removed_bytes,
             version_changes,
             seek,
+            is_deferred: false,
         }
     }
 
@@ -152,6 +154,12 @@ impl<'a> Batch<'a> {
         self.put(Table::Meta, &MetaKey::Membership.key(), row);
     }
 
+    /// Lets [`Batch::write`] return once readers see the changes, while another thread inserts them
+    /// into RocksDB. Has no effect without a [`super::Storage::backlog_task`].
+    pub fn defer(&mut self) {
+        self.is_deferred = self.snapshot.generation().backlog.has_task();
+    }
+
     /// Writes all changes atomically to the snapshot's generation. If a Raft snapshot was installed
     /// in the meantime, they are discarded with that generation.
     pub fn write(mut self) -> Result<(), Error> {
@@ -164,7 +172,8 @@ impl<'a> Batch<'a> {
             generation.versions.update(key, change);
         }
         let inherited = self.snapshot.layers().len();
-        let result = if self.layers.len() == inherited && generation.backlog.is_empty() {
+        let is_direct = !self.is_deferred && !self.has_bulk_deletion();
+        let result = if is_direct && generation.backlog.is_empty() {
             // A witness discards the effects of cluster commands on client data.
             let rows = self.changes.iter().filter(|(key, _)| self.snapshot.scope().contains(key));
             generation.write(rows.map(|(key, value)| (key.as_slice(), value.as_deref())))
@@ -179,11 +188,8 @@ impl<'a> Batch<'a> {
         result
     }
 
-    /// Like [`Rows::newest_version`], but ignores this batch's changes.
+    /// Like [`Rows::newest_version`], but reads only RocksDB.
     fn stored_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error> {
-        if let Some(version) = self.snapshot.generation().versions.at(key, rev) {
-            return Ok(Some(version));
-        }
         let SeekState { iter, last } = &mut *self.seek.borrow_mut();
         if let Some(last) = last
             && last.key == key
@@ -214,22 +220,17 @@ impl Rows for Batch<'_> {
     }
 
     fn newest_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error> {
-        if !self.layers.is_empty() {
-            return snapshot::first_version(self, key, rev);
+        let merge = || snapshot::first_version(self, key, rev);
+        if layer::has_deletion(&self.layers) {
+            return merge();
         }
-        let stored = self.stored_version(key, rev)?;
-        let from = tables::version_key(key, rev);
-        let pending = self.changes.range(Table::Versions.key(&from)..).next();
-        let Some((row_key, row)) = pending else { return Ok(stored) };
-        let Some(main) = snapshot::version_of(key, row_key)? else { return Ok(stored) };
-        if stored.as_ref().is_some_and(|(stored, _)| *stored > main) {
-            return Ok(stored);
-        }
-        if let Some(row) = row {
-            return Ok(Some((main, row.clone())));
-        }
-        // This batch deleted the candidate, so fall back to a merged cursor.
-        snapshot::first_version(self, key, rev)
+        // The cache covers the backlog, but not this batch.
+        let (found, layers) = match self.snapshot.generation().versions.at(key, rev) {
+            Some(version) => (Some(version), &[][..]),
+            None => (self.stored_version(key, rev)?, &self.layers[..]),
+        };
+        let overlays = layers.iter().filter_map(|layer| layer.overlay()).chain([&self.changes]);
+        layer::newest_version(overlays, (key, rev), found, merge)
     }
 
     fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_> {

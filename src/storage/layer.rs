@@ -7,7 +7,13 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{BulkDeletion, cursor::Overlay};
+use super::{
+    BulkDeletion, Error, FoundVersion,
+    cursor::Overlay,
+    snapshot::version_of,
+    tables::{self, Table},
+};
+use base::types::Revision;
 
 /// A full key and its value; `None` deletes the row.
 pub(super) type Row = (Vec<u8>, Option<Bytes>);
@@ -22,6 +28,14 @@ pub(super) enum Layer {
 }
 
 impl Layer {
+    /// Returns the changes, unless this is a bulk deletion.
+    pub(super) fn overlay(&self) -> Option<&Overlay> {
+        match self {
+            Layer::Rows(rows) => Some(rows),
+            Layer::Deletion(_) => None,
+        }
+    }
+
     /// Returns the rows at or after the full key `from`.
     pub(super) fn rows_from(&self, from: &[u8]) -> LayerRows<'_> {
         match self {
@@ -42,4 +56,34 @@ pub(super) fn get(layers: &[Arc<Layer>], key: &[u8]) -> Option<Option<Bytes>> {
             deletion.rows_from(key).next().filter(|row| row.0 == key).map(|row| row.1)
         }
     })
+}
+
+/// Returns whether `layers` have a bulk deletion, of which the latest-version cache may not know.
+pub(super) fn has_deletion(layers: &[Arc<Layer>]) -> bool {
+    fail::fail_point!("queued-deletion-ignored", |_| false);
+    layers.iter().any(|layer| layer.overlay().is_none())
+}
+
+/// Returns the latest version of `key` at or before `rev` in `overlays`, oldest first, and in the
+/// rows below them, where it is `found`. Returns the result of `merge` instead if an overlay
+/// deletes that version, because only a merged cursor finds the one before it.
+///
+/// # Errors
+/// Fails if a row key is corrupt, or if `merge` fails.
+pub(super) fn newest_version<'a>(
+    overlays: impl Iterator<Item = &'a Overlay>,
+    (key, rev): (&[u8], Revision),
+    mut found: Option<FoundVersion>,
+    merge: impl FnOnce() -> Result<Option<FoundVersion>, Error>,
+) -> Result<Option<FoundVersion>, Error> {
+    for overlay in overlays {
+        let from = Table::Versions.key(&tables::version_key(key, rev));
+        let Some((row_key, row)) = overlay.range(from..).next() else { continue };
+        let Some(main) = version_of(key, row_key)? else { continue };
+        if found.as_ref().is_none_or(|(below, _)| *below <= main) {
+            let Some(row) = row else { return merge() };
+            found = Some((main, row.clone()));
+        }
+    }
+    Ok(found)
 }

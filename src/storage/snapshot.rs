@@ -253,13 +253,16 @@ impl Rows for Snapshot {
     }
 
     fn newest_version(&self, key: &[u8], rev: Revision) -> Result<Option<FoundVersion>, Error> {
-        if !self.layers().is_empty() {
-            return first_version(self, key, rev);
+        let merge = || first_version(self, key, rev);
+        if layer::has_deletion(self.layers()) {
+            return merge();
         }
-        match self.generation().versions.at(key, rev) {
-            Some(version) => Ok(Some(version)),
-            None => seek_version(&mut self.version_iter(), key, rev),
+        if let Some(version) = self.generation().versions.at(key, rev) {
+            return Ok(Some(version));
         }
+        let stored = seek_version(&mut self.version_iter(), key, rev)?;
+        let overlays = self.layers().iter().filter_map(|layer| layer.overlay());
+        layer::newest_version(overlays, (key, rev), stored, merge)
     }
 
     fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_> {

@@ -262,8 +262,9 @@ fn hold_proposals() {
 
 #[test]
 #[ignore = "sets a process-wide failpoint"]
-fn invariants_hold_with_held_proposals() {
+fn invariants_hold_with_held_proposals_and_deferred_writes() {
     hold_proposals();
+    fail::cfg("small-batches-deferred", "return").unwrap();
     check_invariants(|seed| run(seed, VOTERS, Bug::None), SEEDS);
 }
 
@@ -281,6 +282,21 @@ fn detects_overtaken_held_proposals() {
     hold_proposals();
     fail::cfg("held-proposals-overtaken", "return").unwrap();
     assert_detected(Bug::None, 100);
+}
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
+fn detects_hidden_deferred_writes() {
+    fail::cfg("small-batches-deferred", "return").unwrap();
+    fail::cfg("deferred-rows-hidden", "return").unwrap();
+    assert_detected(Bug::None, 20);
+}
+
+#[test]
+#[ignore = "sets a process-wide failpoint"]
+fn detects_cache_use_behind_queued_deletion() {
+    fail::cfg("queued-deletion-ignored", "return").unwrap();
+    assert_detected(Bug::None, 20);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Checks row lookups against a `BTreeMap` model: through a batch, in the memtable, in SSTs on
-//! several levels and after reopening.
+//! Checks row lookups against a `BTreeMap` model: through a batch, in the backlog, in the
+//! memtable, in SSTs on several levels and after reopening.
 
 use std::collections::BTreeMap;
 
@@ -154,7 +154,7 @@ proptest! {
         let mut model = Model::new();
         check(&storage.snapshot(), &model)?;
         for (changes, action) in steps {
-            write(&storage, &mut model, &changes)?;
+            write(&storage, &mut model, &changes, false)?;
             match action {
                 Action::Continue => (),
                 Action::Flush => storage.flush().unwrap(),
@@ -167,10 +167,47 @@ proptest! {
             check(&storage.snapshot(), &model)?;
         }
     }
+
+    #[test]
+    fn lookups_match_model_with_deferred_batches(
+        steps in prop::collection::vec((step(), any::<bool>()), 1..16),
+    ) {
+        let (storage, mut model) = (Storage::open(Location::Memory).unwrap(), Model::new());
+        // The task never runs, so only flushes write the backlog.
+        let _task = storage.backlog_task();
+        for ((changes, action), is_deferred) in steps {
+            write(&storage, &mut model, &changes, is_deferred)?;
+            prop_assert!(storage.may_stall_writes() || !is_deferred);
+            if let Action::Flush = action {
+                storage.flush().unwrap();
+            }
+            check(&storage.snapshot(), &model)?;
+        }
+    }
+}
+
+#[test]
+fn deferred_batches_are_written_once_they_exceed_the_limit() {
+    let storage = Storage::open(Location::Memory).unwrap();
+    let _task = storage.backlog_task();
+    let is_queued = [0u8, 1, 2, 3].map(|key| {
+        let snapshot = storage.snapshot();
+        let mut batch = snapshot.batch();
+        batch.put(Table::Revisions, &[key], vec![0; 900 << 10]);
+        batch.defer();
+        batch.write().unwrap();
+        storage.may_stall_writes()
+    });
+    assert_eq!(is_queued, [true, true, false, true]);
 }
 
 /// Writes one batch and checks it after each of its changes.
-fn write(storage: &Storage, model: &mut Model, changes: &[Change]) -> Result<(), TestCaseError> {
+fn write(
+    storage: &Storage,
+    model: &mut Model,
+    changes: &[Change],
+    is_deferred: bool,
+) -> Result<(), TestCaseError> {
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
     let before = model.clone();
@@ -181,6 +218,9 @@ fn write(storage: &Storage, model: &mut Model, changes: &[Change]) -> Result<(),
         }
         update_model(model, change);
         check(&batch, model)?;
+    }
+    if is_deferred {
+        batch.defer();
     }
     batch.write().unwrap();
     check(&snapshot, &before)
