@@ -47,7 +47,7 @@ use self::{
     events::EventLog,
     tracker::{Sample, Tracker},
 };
-use crate::peer_rpc::request;
+use crate::{Error, peer_rpc::request};
 use base::{
     proto::{
         etcdserverpb::Member,
@@ -105,6 +105,19 @@ impl HealthMonitor {
     pub async fn wait_healthy(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.subscribe().wait_for(|state| state.condition == Condition::Healthy).await;
+    }
+
+    /// Waits until this member may propose writes.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Stopped`] if Raft stops, after which the state does not change.
+    pub(crate) async fn wait_serving(&self) -> Result<(), Error> {
+        let mut states = self.subscribe();
+        tokio::select! {
+            biased;
+            _ = states.wait_for(|state| state.service == Service::Serve) => Ok(()),
+            _ = self.0.raft.stopped() => Err(Error::Stopped),
+        }
     }
 
     /// Returns the condition and its age, for `orrery status`.

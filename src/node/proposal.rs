@@ -212,9 +212,7 @@ impl Proposer {
     ) -> Result<ApplyResult, Error> {
         let trace = traces::current();
         loop {
-            // No entry has that index, so the wait ends only when Raft stops.
-            let stopped = || self.0.raft.applied().wait(u64::MAX);
-            redirect::wait_until_serving(deadline, stopped).await?;
+            redirect::wait_until_serving(deadline).await?;
             redirect::begin_effect();
             let mut waiter = self.0.pending.register(id);
             let proposal = Proposal { id, command: command.clone(), trace };

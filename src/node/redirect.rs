@@ -226,25 +226,14 @@ pub(super) async fn or_redirect<T>(
 /// Waits until the current call may propose a write.
 ///
 /// # Errors
-/// Fails with [`Error::NotProposed`] at `deadline`, and with [`Error::Stopped`] once the future of
-/// `stopped` is ready, since the health state does not change afterwards.
-pub(super) async fn wait_until_serving<F: Future>(
-    deadline: Instant,
-    stopped: impl FnOnce() -> F,
-) -> Result<(), Error> {
+/// Fails with [`Error::NotProposed`] at `deadline`, and with [`Error::Stopped`] if Raft stops.
+pub(super) async fn wait_until_serving(deadline: Instant) -> Result<(), Error> {
     let Some(RedirectScope(call)) = RedirectScope::current() else { return Ok(()) };
     if call.health().state().service == Service::Serve || call.has_effect() {
         return Ok(());
     }
-    let mut states = call.health().subscribe();
-    let serving = states.wait_for(|state| state.service == Service::Serve);
-    tokio::select! {
-        biased;
-        result = Box::pin(timeout_at(deadline, serving)) => {
-            result.map(drop).map_err(|_| Error::NotProposed)
-        }
-        _ = Box::pin(stopped()) => Err(Error::Stopped),
-    }
+    let serving = Box::pin(timeout_at(deadline, call.health().wait_serving()));
+    serving.await.unwrap_or(Err(Error::NotProposed))
 }
 
 /// Records that the current call is about to send a change that may be applied.

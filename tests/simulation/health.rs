@@ -12,7 +12,7 @@ use base::proto::{
     etcdserverpb::{DeleteRangeRequest, RangeRequest},
     health::Condition,
 };
-use futures::future::join_all;
+use futures::{FutureExt, future::join_all};
 use node::{Freshness, Service};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -302,6 +302,28 @@ fn election_redirects_nobody() {
     let client = Client::new(&world, &[next(leader)]);
     assert_eq!(world.block_on(client.load(2)), 0);
     assert_eq!(client.attempts(), 100);
+}
+
+#[test]
+fn held_write_fails_once_the_member_stops() {
+    let (mut world, leader) = cluster(&[100]);
+    let member = next(leader);
+    world.machine(next(member)).crash(Crash::Kill);
+    world.inject(isolate(leader));
+    let is_held = (0..3000).any(|_| {
+        world.advance(1);
+        world.machine(member).health().unwrap().service == Service::Hold
+    });
+    assert!(is_held);
+    let endpoint = world.ctx().endpoints[member].clone();
+    let mut call = Box::pin(endpoint.call(Request::Redirectable(None, Box::new(write()))));
+    for _ in 0..5 {
+        assert!(call.as_mut().now_or_never().is_none(), "the write was not held");
+        world.advance(1);
+    }
+    world.machine(member).stop();
+    let error = call.now_or_never().and_then(Result::err);
+    assert_eq!(error, Some(CallError::Error(node::Error::Stopped)));
 }
 
 /// 100 short delays would take about 7 s.

@@ -359,6 +359,15 @@ impl Machine {
         true
     }
 
+    /// Stops the member's tasks as a removal does, and runs it for one more step. Its endpoint
+    /// stays open. The world must not advance afterwards.
+    pub(crate) fn stop(&self) {
+        let process = self.process.as_ref().expect("the member is up");
+        let running = process.state.lock().unwrap().running.clone().expect("the member runs");
+        process.runtime.spawn(async move { running.stop().await });
+        process.runtime.block_on(async { tokio::time::sleep(STEP).await });
+    }
+
     /// Returns the reason if the member has exited on its own.
     pub(crate) fn exit_reason(&self) -> Option<String> {
         self.process.as_ref()?.state.lock().unwrap().exit_reason.clone()
