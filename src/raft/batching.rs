@@ -137,13 +137,8 @@ impl Raft {
         if *self.0.reads.mode.borrow() == ReadMode::CommitWait {
             return None;
         }
-        let voters = self.voters();
-        let followers = voters.iter().filter(|id| **id != self.id());
-        let mut round_trips =
-            Vec::from_iter(followers.filter_map(|id| self.0.peers.network_round_trip(*id)));
-        round_trips.sort_unstable();
-        let needed = voters.len() / 2;
-        Some(*round_trips.get(needed.checked_sub(1)?)? + self.0.append_time.get())
+        let round_trip = self.nearest_quorum(|id| self.0.peers.network_round_trip(id))?;
+        Some(round_trip + self.0.append_time.get())
     }
 }
 

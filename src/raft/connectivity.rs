@@ -42,9 +42,18 @@ impl Raft {
 
     /// Returns the sustained round-trip time to the nearest quorum, if known.
     pub fn quorum_rtt(&self) -> Option<Duration> {
+        self.nearest_quorum(|id| self.0.peers.sustained_round_trip(id))
+    }
+
+    /// Returns the longest `round_trip` to the other members of the nearest quorum. Returns `None`
+    /// if too few are known, or if this member is a quorum by itself.
+    pub(crate) fn nearest_quorum(
+        &self,
+        round_trip: impl Fn(MemberId) -> Option<Duration>,
+    ) -> Option<Duration> {
         let voters = self.voters();
-        let mut times: Vec<_> =
-            voters.iter().filter_map(|id| self.0.peers.sustained_round_trip(*id)).collect();
+        let others = voters.iter().copied().filter(|id| *id != self.id());
+        let mut times: Vec<_> = others.filter_map(round_trip).collect();
         times.sort_unstable();
         times.get((voters.len() / 2).checked_sub(1)?).copied()
     }
