@@ -23,9 +23,6 @@ OWN_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),,$(filter Linux-x86_64,$(shell uname -s)-
 BUILD_ROCKSDB := deploy/rocksdb/build.sh '$(CACHE)/rocksdb'
 # Builds it if `prepare` has found no prebuilt one.
 ROCKSDB := $(if $(OWN_ROCKSDB),{ grep -q /prebuilt- .cargo/built.toml || $(BUILD_ROCKSDB) >/dev/null; },true)
-# Microbenchmarks always link the one from source.
-RELEASE_ENV := $(if $(OWN_ROCKSDB),ROCKSDB_LIB_DIR=$$($(BUILD_ROCKSDB) --where))
-RELEASE_ROCKSDB := $(if $(OWN_ROCKSDB),$(BUILD_ROCKSDB) >/dev/null,true)
 
 # tests/get-go.sh puts Go here if the system's is missing or too old.
 export PATH := $(TOOLS)/go/bin:$(PATH)

@@ -72,10 +72,10 @@ bench-failover: setup
 bench-rolling-restart: setup
 	$(FAILOVER) rolling
 
-# Microbenchmarks of apply, range reads and log appends.
+# Microbenchmarks of apply, range reads and log appends. They link RocksDB from source, never a prebuilt one.
 bench-micro: setup
-	@$(RELEASE_ROCKSDB)
-	$(RELEASE_ENV) cargo bench --bench apply --bench range --bench log_append
+	$(if $(OWN_ROCKSDB),$(BUILD_ROCKSDB) >/dev/null && ROCKSDB_LIB_DIR=$$($(BUILD_ROCKSDB) --where)) \
+	  cargo bench --bench apply --bench range --bench log_append
 
 # Regenerates the performance page from stored results. The binary paths are required but unused.
 performance-tables: setup

@@ -62,7 +62,9 @@ use_profile() {
     # The flags must change with the profile, since they decide what is rebuilt.
     dir=$(realpath -m "$1")/profile-$(sha256sum <"$given" | cut -c1-12)
     if [ ! -f "$dir/functions.txt" ]; then
-        mkdir -p "$dir" && xz --decompress --force --stdout <"$given" >"$dir/orrery.profdata" || return
+        mkdir -p "$dir" || return
+        xz --decompress --force --stdout <"$given" >"$dir/orrery.profdata" ||
+            { echo "cannot decompress the profile $given" >&2; return 1; }
         # The names of local functions start with their unit and a semicolon.
         functions=$("$profdata" show --covered "$dir/orrery.profdata" | sed 's/.*;//' | LC_ALL=C sort -u)
         [ -n "$functions" ] || { echo "$given is not a profile, or is empty" >&2; return 1; }
