@@ -156,7 +156,8 @@ pub const CONTROLS: [Control; 18] = [
     },
     Control {
         name: "deferred writes are not visible",
-        bug: Bug::Failpoint("small-batches-deferred=return;deferred-rows-hidden=return"),
+        // If all were hidden, the cluster would not get through its setup.
+        bug: Bug::Failpoint("small-batches-deferred=return;deferred-rows-hidden=1%return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
