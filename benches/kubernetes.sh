@@ -22,8 +22,6 @@ for name; do
     if [ -n "${LOAD:-}${ARGS:-}${ETCD:-}" ] || ! grep -q '^|' "$output"; then
         continue
     fi
-    # The scenario also logs its progress to standard output.
-    [ "$name" != scenario ] || sed -i '/^|/!d' "$output"
     awk -v begin="<!-- begin generated: $name -->" '
         NR == FNR { section = section $0 "\n"; next }
         $0 == "<!-- end generated -->" { skip = 0 }

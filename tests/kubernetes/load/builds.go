@@ -56,7 +56,7 @@ func buildsMode(flags *flag.FlagSet) func(context.Context, *setup) error {
 				return err
 			}
 			fmt.Printf("\n%s: %d pairs, %v of load after %v\n\n", each[at], len(all), p.window, p.warm)
-			comparePairs(all).print(os.Stdout)
+			comparePairs(all).Print(os.Stdout)
 		}
 		return nil
 	}

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 
+	"orrery.invalid/tests/markdown"
 	"orrery.invalid/tests/paired"
 )
 
@@ -12,12 +13,12 @@ import (
 const minThreadShare = 0.01
 
 // comparePairs returns the means of both builds, and the mean of the pairs' ratios with its standard error.
-func comparePairs(all []pair) *table {
-	t := &table{}
-	t.row("", oursName, baselineName, "ratio", "standard error")
+func comparePairs(all []pair) *markdown.Table {
+	t := &markdown.Table{}
+	t.Row("", oursName, baselineName, "ratio", "standard error")
 	add := func(name string, quantity func(*outcome) float64) {
 		if cells := compareQuantity(all, quantity); cells != nil {
-			t.row(append([]string{name}, cells...)...)
+			t.Row(append([]string{name}, cells...)...)
 		}
 	}
 	add("CPU seconds, all members", func(o *outcome) float64 { return o.CPU })

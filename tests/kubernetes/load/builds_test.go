@@ -35,7 +35,7 @@ func TestPairsAreComparedByTheMeanOfTheirRatios(t *testing.T) {
 	used := func(cpu float64, thread string) *outcome {
 		return &outcome{CPU: cpu, Threads: map[string]float64{thread: cpu / 2, "rare": cpu / 1000}}
 	}
-	got := comparePairs([]pair{{used(20, "new"), used(40, "old")}, {used(60, "new"), used(60, "old")}}).rows[1:]
+	got := comparePairs([]pair{{used(20, "new"), used(40, "old")}, {used(60, "new"), used(60, "old")}}).Rows[1:]
 	want := [][]string{
 		{"CPU seconds, all members", "40", "50", "0.750", "0.250"},
 		{"CPU seconds, thread new", "20", "0", "-", "-"},

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"orrery.invalid/tests/markdown"
 	"orrery.invalid/tests/members"
 )
 
@@ -354,21 +355,21 @@ func (o *open) idle(ctx context.Context, c *cluster, at int) error {
 
 func printHeld(all []*held) {
 	fmt.Print("\nBy member:\n\n")
-	t := &table{}
-	t.row("member", "round", "RSS before, MiB", "RSS, MiB", "anonymous RSS, MiB", "CPU s",
+	t := &markdown.Table{}
+	t.Row("member", "round", "RSS before, MiB", "RSS, MiB", "anonymous RSS, MiB", "CPU s",
 		"leases p99 ms", "watch p99 ms")
 	for _, m := range all {
 		name := fmt.Sprintf("%s m%d", m.Server, m.Member)
 		if m.Leader {
 			name += " (leader)"
 		}
-		t.row(name, fmt.Sprint(m.Round), figure(m.ResidentBefore), figure(m.Resident),
+		t.Row(name, fmt.Sprint(m.Round), figure(m.ResidentBefore), figure(m.Resident),
 			figure(m.Anonymous), figure(m.CPU), figure(m.Lease.P99), figure(m.Watch.P99))
 	}
-	t.print(os.Stdout)
+	t.Print(os.Stdout)
 	fmt.Print("\nMedian of members and rounds:\n\n")
-	t = &table{}
-	t.row("a member", "orrery", "etcd", "ratio")
+	t = &markdown.Table{}
+	t.Row("a member", "orrery", "etcd", "ratio")
 	of := func(m *held) string { return m.Server }
 	add := func(name string, quantity func(*held) float64) { compared(t, name, all, of, quantity) }
 	add("RSS, MiB", func(m *held) float64 { return m.Resident })
@@ -378,5 +379,5 @@ func printHeld(all []*held) {
 	add("CPU seconds for connection setup, all members", func(m *held) float64 { return m.OpeningCPU })
 	add("lease update p99, ms", func(m *held) float64 { return m.Lease.P99 })
 	add("watch delay p99, ms", func(m *held) float64 { return m.Watch.P99 })
-	t.print(os.Stdout)
+	t.Print(os.Stdout)
 }

@@ -71,7 +71,7 @@ func (o *operation) compactLargeStore(ctx context.Context, s *setup, of server, 
 		if err != nil {
 			return 0, 0, err
 		}
-		steps.row("size in use "+name+", MiB", figure(mebibytes(status.DbSizeInUse)))
+		steps.Row("size in use "+name+", MiB", figure(mebibytes(status.DbSizeInUse)))
 		return status.Header.Revision, status.DbSizeInUse, nil
 	}
 	result, err := o.run(ctx, t, load, func(ctx context.Context) error {
@@ -103,6 +103,6 @@ func (o *operation) compactLargeStore(ctx context.Context, s *setup, of server, 
 		return nil, err
 	}
 	used, err := member.Process.Usage()
-	steps.row("peak RSS, MiB", figure(mebibytes(used.PeakResident)))
+	steps.Row("peak RSS, MiB", figure(mebibytes(used.PeakResident)))
 	return result, err
 }

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"orrery.invalid/tests/markdown"
 )
 
 const bigPrefix = "/registry/configmaps/"
@@ -266,8 +268,8 @@ func printListed(all []*listed) {
 			}
 		}
 		fmt.Println()
-		t := &table{}
-		t.row(kind, "orrery", "etcd", "ratio")
+		t := &markdown.Table{}
+		t.Row(kind, "orrery", "etcd", "ratio")
 		of := func(one *listed) string { return one.Server }
 		add := func(name string, quantity func(*listed) float64) {
 			compared(t, name, these, of, quantity)
@@ -282,6 +284,6 @@ func printListed(all []*listed) {
 		}
 		add("CPU seconds, all members", func(one *listed) float64 { return one.CPU })
 		add("RSS of the leader, MiB", func(one *listed) float64 { return one.Resident })
-		t.print(os.Stdout)
+		t.Print(os.Stdout)
 	}
 }

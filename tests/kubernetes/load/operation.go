@@ -9,6 +9,8 @@ import (
 	"fmt"
 	"os"
 	"time"
+
+	"orrery.invalid/tests/markdown"
 )
 
 // operation is the flags that the modes `large-store` and `replace-member` share.
@@ -88,7 +90,7 @@ func (o *operation) run(ctx context.Context, t *trial, load workload, task func(
 }
 
 // stopwatch lists the durations of a task's steps.
-type stopwatch struct{ table }
+type stopwatch struct{ markdown.Table }
 
 // time runs one step, and adds its name to an error.
 func (s *stopwatch) time(name string, step func() error) error {
@@ -96,7 +98,7 @@ func (s *stopwatch) time(name string, step func() error) error {
 	if err := step(); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
-	s.row(name+", s", figure(time.Since(began).Seconds()))
+	s.Row(name+", s", figure(time.Since(began).Seconds()))
 	fmt.Fprintf(os.Stderr, "%s: %.1f s\n", name, time.Since(began).Seconds())
 	return nil
 }
@@ -104,14 +106,14 @@ func (s *stopwatch) time(name string, step func() error) error {
 // report prints the steps and the load's outcome, and returns an error if a request or a watch failed.
 func (s *stopwatch) report(title string, o *outcome) error {
 	lease := o.Verbs[leaseUpdate.String()]
-	s.rows = append([][]string{{"", o.Server}}, s.rows...)
-	s.row("requests", fmt.Sprint(o.Requests))
-	s.row("failed requests", fmt.Sprint(o.Failed))
-	s.row("lease update p50, ms", figure(lease.P50))
-	s.row("lease update p99, ms", figure(lease.P99))
-	s.row("lease update max, ms", figure(lease.Max))
-	s.row("watch delay p99, ms", figure(o.Watch.P99))
+	s.Rows = append([][]string{{"", o.Server}}, s.Rows...)
+	s.Row("requests", fmt.Sprint(o.Requests))
+	s.Row("failed requests", fmt.Sprint(o.Failed))
+	s.Row("lease update p50, ms", figure(lease.P50))
+	s.Row("lease update p99, ms", figure(lease.P99))
+	s.Row("lease update max, ms", figure(lease.Max))
+	s.Row("watch delay p99, ms", figure(o.Watch.P99))
 	fmt.Printf("%s\n\n", title)
-	s.print(os.Stdout)
+	s.Print(os.Stdout)
 	return o.incomplete()
 }

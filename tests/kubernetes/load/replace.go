@@ -92,8 +92,8 @@ func (o *operation) replaceFollower(ctx context.Context, s *setup, steps *stopwa
 		return nil, err
 	}
 	used, err := member.Process.Usage()
-	steps.row("peak RSS of the new member, MiB", figure(mebibytes(used.PeakResident)))
-	return result, errors.Join(err, sameHashes(ctx, admin, c.Endpoints()))
+	steps.Row("peak RSS of the new member, MiB", figure(mebibytes(used.PeakResident)))
+	return result, errors.Join(err, members.SameHashes(ctx, admin, c.Endpoints()))
 }
 
 // addAgain starts a removed member without its data, as a learner, and promotes it. It keeps its URLs, so the
@@ -133,22 +133,4 @@ func whenReady(ctx context.Context, call func() error) error {
 			return errors.Join(late, err)
 		}
 	}
-}
-
-// sameHashes fails unless all members have the same HashKV at the first one's current revision.
-func sameHashes(ctx context.Context, client *clientv3.Client, endpoints []string) error {
-	hashes := map[uint32][]string{}
-	var revision int64
-	for _, endpoint := range endpoints {
-		hash, err := client.HashKV(ctx, endpoint, revision)
-		if err != nil {
-			return fmt.Errorf("HashKV of %s: %w", endpoint, err)
-		}
-		revision = hash.HashRevision
-		hashes[hash.Hash] = append(hashes[hash.Hash], endpoint)
-	}
-	if len(hashes) > 1 {
-		return fmt.Errorf("the members' hashes differ: %v", hashes)
-	}
-	return nil
 }

@@ -7,8 +7,8 @@ import (
 	"maps"
 	"os"
 	"slices"
-	"strings"
 
+	"orrery.invalid/tests/markdown"
 	"orrery.invalid/tests/members"
 )
 
@@ -41,39 +41,8 @@ func (r *results) close() {
 	}
 }
 
-// table is printed as markdown with columns that also line up.
-type table struct{ rows [][]string }
-
-func (t *table) row(cells ...string) { t.rows = append(t.rows, cells) }
-
-func (t *table) print(to io.Writer) {
-	widths := make([]int, len(t.rows[0]))
-	for _, row := range t.rows {
-		for at, cell := range row {
-			widths[at] = max(widths[at], len(cell))
-		}
-	}
-	for number, row := range t.rows {
-		for at, cell := range row {
-			if at == 0 {
-				fmt.Fprintf(to, "| %-*s |", widths[at], cell)
-			} else {
-				fmt.Fprintf(to, " %*s |", widths[at], cell)
-			}
-		}
-		fmt.Fprintln(to)
-		if number == 0 {
-			fmt.Fprintf(to, "| %s |", strings.Repeat("-", widths[0]))
-			for _, width := range widths[1:] {
-				fmt.Fprintf(to, " %s: |", strings.Repeat("-", max(width-1, 1)))
-			}
-			fmt.Fprintln(to)
-		}
-	}
-}
-
 // compared is a row: the server's and etcd's median of a quantity over rounds, and their ratio.
-func compared[T any](t *table, name string, all []T, of func(T) string, quantity func(T) float64) {
+func compared[T any](t *markdown.Table, name string, all []T, of func(T) string, quantity func(T) float64) {
 	middle := func(name string) (float64, bool) {
 		var values []float64
 		for _, one := range all {
@@ -96,7 +65,7 @@ func compared[T any](t *table, name string, all []T, of func(T) string, quantity
 			cells = append(cells, "-")
 		}
 	}
-	t.row(append(cells, ratio(ours, theirs))...)
+	t.Row(append(cells, ratio(ours, theirs))...)
 }
 
 func ratio(ours, theirs float64) string {
@@ -140,8 +109,8 @@ func printOutcomes(all []*outcome, sizes []int) {
 }
 
 func printVerbs(all []*outcome) {
-	t := &table{}
-	t.row("verb", "requests", "failed", "p50", "p99", "max", "etcd: failed", "p50", "p99", "max",
+	t := &markdown.Table{}
+	t.Row("verb", "requests", "failed", "p50", "p99", "max", "etcd: failed", "p50", "p99", "max",
 		"p99 ratio")
 	add := func(name string, of func(*outcome) summary) {
 		both := map[string]summary{}
@@ -152,7 +121,7 @@ func printVerbs(all []*outcome) {
 		if ours.Count+theirs.Count == 0 {
 			return
 		}
-		t.row(name, fmt.Sprint(max(ours.Count, theirs.Count)), fmt.Sprint(ours.Failed),
+		t.Row(name, fmt.Sprint(max(ours.Count, theirs.Count)), fmt.Sprint(ours.Failed),
 			figure(ours.P50), figure(ours.P99), figure(ours.Max), fmt.Sprint(theirs.Failed),
 			figure(theirs.P50), figure(theirs.P99), figure(theirs.Max), ratio(ours.P99, theirs.P99))
 	}
@@ -160,7 +129,7 @@ func printVerbs(all []*outcome) {
 		add(v.String(), func(o *outcome) summary { return o.Verbs[v.String()] })
 	}
 	add("watch: lease update", func(o *outcome) summary { return o.Watch })
-	t.print(os.Stdout)
+	t.Print(os.Stdout)
 }
 
 func medians(all []*outcome, server string, of func(*outcome) summary) summary {
@@ -183,8 +152,8 @@ func medians(all []*outcome, server string, of func(*outcome) summary) summary {
 }
 
 func printUse(all []*outcome) {
-	t := &table{}
-	t.row("all verbs", "orrery", "etcd", "ratio")
+	t := &markdown.Table{}
+	t.Row("all verbs", "orrery", "etcd", "ratio")
 	add := func(name string, quantity func(*outcome) float64) {
 		compared(t, name, all, serverOf, quantity)
 	}
@@ -194,7 +163,7 @@ func printUse(all []*outcome) {
 	add("failed requests", func(o *outcome) float64 { return float64(o.Failed) })
 	add("CPU seconds, load generator", func(o *outcome) float64 { return o.DriverCPU })
 	add("maximum load generator lag, ms", func(o *outcome) float64 { return o.Lateness })
-	t.print(os.Stdout)
+	t.Print(os.Stdout)
 	for _, o := range all {
 		if o.WatchFault != "" {
 			fmt.Printf("%s, round %d: %s\n", o.Server, o.Round, o.WatchFault)
@@ -204,17 +173,17 @@ func printUse(all []*outcome) {
 
 func printSearch(servers []server, searches map[string]*search, p *plan, complete bool) {
 	fmt.Printf("\nMost nodes with a p99 of lease updates below %v, in %v:\n\n", p.target, p.searchWindow)
-	t := &table{}
-	t.row("", "passed", "failed")
+	t := &markdown.Table{}
+	t.Row("", "passed", "failed")
 	for _, of := range servers {
 		s := searches[of.name]
 		failed := "-"
 		if s.failed > 0 {
 			failed = fmt.Sprint(s.failed)
 		}
-		t.row(of.name, fmt.Sprint(s.passed), failed)
+		t.Row(of.name, fmt.Sprint(s.passed), failed)
 	}
-	t.print(os.Stdout)
+	t.Print(os.Stdout)
 	if len(servers) == 2 {
 		fmt.Printf("\nratio: %s\n", ratio(float64(searches[oursName].passed),
 			float64(searches[etcdName].passed)))

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"orrery.invalid/tests/markdown"
 	"orrery.invalid/tests/members"
 )
 
@@ -77,8 +78,8 @@ func printPassages(all []*passage) error {
 }
 
 func printCalls(all []*passage, of func(*passage) map[string]call) {
-	t := &table{}
-	t.row("", "calls", "mean", "p50", "p99", "etcd: calls", "mean", "p50", "p99", "ratio of means", "of p99")
+	t := &markdown.Table{}
+	t.Row("", "calls", "mean", "p50", "p99", "etcd: calls", "mean", "p50", "p99", "ratio of means", "of p99")
 	names := map[string]bool{}
 	for _, p := range all {
 		for name := range of(p) {
@@ -111,16 +112,16 @@ func printCalls(all []*passage, of func(*passage) map[string]call) {
 			cells = append(cells, fmt.Sprint(row.Count), figure(row.Mean), figure(row.P50), figure(row.P99))
 		}
 		ours, theirs := both[oursName], both[etcdName]
-		t.row(append(cells, ratio(ours.Mean, theirs.Mean), ratio(ours.P99, theirs.P99))...)
+		t.Row(append(cells, ratio(ours.Mean, theirs.Mean), ratio(ours.P99, theirs.P99))...)
 	}
-	t.print(os.Stdout)
+	t.Print(os.Stdout)
 }
 
 func passageOf(p *passage) string { return p.Server }
 
 func printOwn(all []*passage) {
-	t := &table{}
-	t.row("", "orrery", "etcd", "ratio")
+	t := &markdown.Table{}
+	t.Row("", "orrery", "etcd", "ratio")
 	for _, name := range []string{ownLeases, ownCreates, ownDeletes, ownRuns} {
 		for _, one := range []struct {
 			name string
@@ -134,12 +135,12 @@ func printOwn(all []*passage) {
 			compared(t, name+", "+one.name, all, passageOf, quantity)
 		}
 	}
-	t.print(os.Stdout)
+	t.Print(os.Stdout)
 }
 
 func printTotals(all []*passage) {
-	t := &table{}
-	t.row("all", "orrery", "etcd", "ratio")
+	t := &markdown.Table{}
+	t.Row("all", "orrery", "etcd", "ratio")
 	add := func(name string, quantity func(*passage) float64) {
 		compared(t, name, all, passageOf, quantity)
 	}
@@ -174,5 +175,5 @@ func printTotals(all []*passage) {
 	add("RSS of the largest member, MiB", func(p *passage) float64 { return p.Resident })
 	add("CPU seconds of the API servers", func(p *passage) float64 { return p.PlaneCPU })
 	add("CPU seconds, load generator", func(p *passage) float64 { return p.DriverCPU })
-	t.print(os.Stdout)
+	t.Print(os.Stdout)
 }

@@ -5,8 +5,9 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"text/tabwriter"
 	"time"
+
+	"orrery.invalid/tests/markdown"
 )
 
 // table has a row for each thing that was seen and a column for each server.
@@ -44,17 +45,17 @@ func (t *table) place(row string) {
 }
 
 func (t *table) String() string {
-	var text strings.Builder
-	aligned := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(aligned, "\t%s\n", strings.Join(t.columns, "\t"))
+	var all markdown.Table
+	all.Row(append([]string{""}, t.columns...)...)
 	for _, row := range t.rows {
-		line := row
+		cells := []string{row}
 		for _, column := range t.columns {
-			line += "\t" + t.cells[[2]string{row, column}]
+			cells = append(cells, t.cells[[2]string{row, column}])
 		}
-		fmt.Fprintln(aligned, line)
+		all.Row(cells...)
 	}
-	_ = aligned.Flush()
+	var text strings.Builder
+	all.Print(&text)
 	return text.String()
 }
 
