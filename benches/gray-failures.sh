@@ -17,23 +17,6 @@ print_columns() {
     sed -n "/^| $1 |/s/ commit |\$//p" "docs/reference/benchmarks/$page.md"
 }
 
-# shellcheck disable=SC2317,SC2329 # A trap calls it.
-thaw() {
-    for disk in "$dir"/disk-*; do
-        mountpoint -q "$disk" && fsfreeze --unfreeze "$disk" 2>/dev/null
-    done
-}
-
-# --inside DIR COMMAND...: runs in a row's namespaces. However the command ends, its disks are thawed, because a
-# process that writes to a frozen disk cannot be killed.
-if [ "${1:-}" = --inside ]; then
-    dir=$2
-    "${@:3}" &
-    trap 'trap "" HUP INT TERM; set +e; kill $! 2>/dev/null; wait; thaw' EXIT
-    wait $!
-    exit
-fi
-
 [ $# -ge 2 ] || { echo "usage: $0 SERVER ETCD [ROW...]" >&2; exit 2; }
 [ "$(id -u)" = 0 ] || { echo "this benchmark needs root, for network namespaces and loop devices" >&2; exit 2; }
 flags=(-page "$page" -server "$(realpath -e "$1")")
@@ -82,7 +65,7 @@ for name in "${rows[@]}"; do
         kubernetes=$(tests/kubernetes/build.sh)
         print_columns 'fault under Kubernetes'
     fi
-    if ! flock --no-fork "${TMPDIR:-/tmp}/orrery-heavy.lock" unshare --net --mount benches/gray-failures.sh --inside "$dir" \
+    if ! flock --no-fork "${TMPDIR:-/tmp}/orrery-heavy.lock" unshare --net --mount tests/members/thaw-after.sh "$dir" \
         "$work/gray" "${flags[@]}" -kubernetes "$kubernetes" -dir "$dir" "$name" >"$work/figures"; then
         echo "$name FAILED, and has no new result" >&2
         missed=1

@@ -46,7 +46,7 @@ func prepareCluster(server string, n *network, logPrefix string) *cluster {
 		m.Client.Host, m.Peer.Host = host(at), host(at)
 		m.Arguments = append([]string{"--net=" + n.namespace(at), server}, m.Arguments...)
 		m.Log = logPrefix + "-" + m.Name + ".log"
-		// benches/gray-failures.sh thaws the directories with this prefix.
+		// members/thaw-after.sh thaws the directories with this prefix.
 		m.Set("--data-dir", filepath.Join(must(os.MkdirTemp(n.dir, "disk-")), "data"))
 		m.Set("--listen-client-urls", m.URL())
 		m.Set("--advertise-client-urls", m.URL())
