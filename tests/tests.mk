@@ -38,7 +38,7 @@ go-check:
 # Unit tests of the Go load generators and mocks.
 go-helpers:
 	peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cd tests && ETCD=$$peers/etcd ORRERY_BIN=$$server \
-		$(GO_TEST) -count=1 ./gray ./members ./objects ./paired ./kubernetes/load ./kubernetes/plane
+		$(GO_TEST) -count=1 ./gray ./members ./objects ./paired ./kubernetes/load ./kubernetes/plane ./kubernetes/scenario
 
 # Go clientv3, etcdctl, and migration from and to etcd.
 interop:
@@ -182,7 +182,7 @@ jepsen-build: setup
 jepsen-probe: jepsen-build
 	$(JEPSEN) probe
 
-# 21 short runs, and detection of every deliberate bug (root; SEED=1, SAMPLE=1).
+# Short runs, and detection of every deliberate bug (root; SEED=1, SAMPLE=1).
 jepsen-smoke: jepsen-build
 	$(JEPSEN) smoke $(if $(SEED),--seed $(SEED)) $(if $(SAMPLE),--sample)
 

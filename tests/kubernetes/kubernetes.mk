@@ -10,7 +10,7 @@ KUBERNETES_LOAD = peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tes
 	-etcd "$${ETCD-$$peers/etcd}" -results '$(abspath $(RESULTS))'
 
 .PHONY: kubernetes kubernetes-storage kubernetes-integration kubernetes-up kubernetes-scenario
-.PHONY: kubernetes-large-store kubernetes-replace-member
+.PHONY: kubernetes-large-store kubernetes-replace-member kubernetes-soak
 .PHONY: kubernetes-scenario-small kubernetes-load kubernetes-connections kubernetes-list-and-watch
 .PHONY: kubernetes-control-plane kubernetes-kubeadm kubernetes-migration kubernetes-regions kubernetes-fields
 
@@ -83,3 +83,8 @@ kubernetes-scenario:
 kubernetes-scenario-small:
 	tests/kubernetes/run.sh scenario -nodes 5 -pods 20 -namespaces 4 -objects 20 -customs 600 \
 		-hold 4s -settle 3s -lasting 0s $(ARGS) orrery=$(TESTED_BIN)
+
+# An upgrade from release 0.2.0, and two hours of faults with all features on (root; ARGS='-soak 20m').
+kubernetes-soak:
+	server=$(SHIPPED_BIN) && released=$${RELEASED_BIN:-$$(tests/helm/previous.sh fcf7ea10)} \
+		&& tests/kubernetes/soak.sh "$$server" "$$released" $(ARGS)

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"maps"
 	"math"
 	"net"
 	"os"
@@ -11,6 +12,7 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"time"
 )
 
 // nobody is who connects and is no member.
@@ -25,13 +27,16 @@ type Network struct {
 	mutex  sync.Mutex
 	healed *sync.Cond
 	cut    map[int]bool
-	relays []net.Listener
+	// cutLinks has both directions of a link.
+	cutLinks map[[2]int]bool
+	delays   map[int]time.Duration
+	relays   []net.Listener
 }
 
 // NewNetwork takes a function that returns each member's process, or nil for one that does not run. The network calls
 // it from other goroutines, to find the member that has opened a connection.
 func NewNetwork(processes func() []*Process) *Network {
-	n := &Network{processes: processes, cut: map[int]bool{}}
+	n := &Network{processes: processes, cut: map[int]bool{}, cutLinks: map[[2]int]bool{}, delays: map[int]time.Duration{}}
 	n.healed = sync.NewCond(&n.mutex)
 	return n
 }
@@ -109,13 +114,31 @@ func (n *Network) pump(into, out net.Conn, from, to int) {
 	}
 }
 
-// wait holds what is sent between two members while one of them is cut off.
+// wait holds what is sent between two members while one of them or their link is cut off, and for their delays.
 func (n *Network) wait(from, to int) {
 	n.mutex.Lock()
-	defer n.mutex.Unlock()
-	for n.cut[from] || n.cut[to] {
+	for n.cut[from] || n.cut[to] || n.cutLinks[[2]int{from, to}] {
 		n.healed.Wait()
 	}
+	delay := n.delays[from] + n.delays[to]
+	n.mutex.Unlock()
+	time.Sleep(delay)
+}
+
+// CutLink separates two members, which still reach all others, until either is healed.
+func (n *Network) CutLink(a, b int) {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	n.cutLinks[[2]int{a, b}] = true
+	n.cutLinks[[2]int{b, a}] = true
+}
+
+// Slow makes each of a member's connections carry at most 64 KiB per interval and direction, until it is healed.
+// Bytes are delayed by one to two intervals.
+func (n *Network) Slow(member int, interval time.Duration) {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	n.delays[member] = interval
 }
 
 // CutOff isolates a member from its peers.
@@ -125,11 +148,13 @@ func (n *Network) CutOff(member int) {
 	n.cut[member] = true
 }
 
-// Heal reconnects a member, and delivers what was held.
+// Heal ends all faults of a member's links, and delivers what was held.
 func (n *Network) Heal(member int) {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	delete(n.cut, member)
+	delete(n.delays, member)
+	maps.DeleteFunc(n.cutLinks, func(link [2]int, _ bool) bool { return link[0] == member || link[1] == member })
 	n.healed.Broadcast()
 }
 
@@ -141,6 +166,7 @@ func (n *Network) Close() {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	clear(n.cut)
+	clear(n.cutLinks)
 	n.healed.Broadcast()
 }
 

@@ -41,6 +41,9 @@ func (p *Process) Usage() (Usage, error) {
 	return used, err
 }
 
+// Threads is the number of the process's threads.
+func (u Usage) Threads() int { return len(u.threads) }
+
 // readUsage reads the files stat and status of /proc/PID.
 func readUsage(stat, status string) (Usage, error) {
 	// The second field is the name in parentheses and may hold spaces; utime is field 14.

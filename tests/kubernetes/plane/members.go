@@ -48,11 +48,17 @@ type member struct {
 // The flag with the address of a member's relay, through which the others reach it.
 const relayFlag = "--initial-advertise-peer-urls"
 
-// StartMembers starts a cluster of this many, which keeps its files below a directory.
-func StartMembers(ctx context.Context, binary, home string, count int) (*Members, error) {
+// StartMembers starts a cluster of this many, which keeps its files below a directory. The functions may
+// change each member first.
+func StartMembers(ctx context.Context, binary, home string, count int, configure ...func(*members.Member)) (*Members, error) {
 	cluster, err := members.Prepare(binary, home, "https", count)
 	if err != nil {
 		return nil, err
+	}
+	for _, change := range configure {
+		for _, one := range cluster.Members {
+			change(one)
+		}
 	}
 	m := &Members{cluster: cluster}
 	m.network = members.NewNetwork(m.processes)

@@ -2,6 +2,8 @@
 // while members of the cluster below it are killed, paused, cut off, compacted and replaced, on each of
 // the servers named, and prints what it saw of them side by side. It fails when anything that was
 // acknowledged is lost, a watch goes silent, or a request can't be made to succeed.
+//
+// With -soak, it runs the soak test instead; see soak.go.
 package main
 
 import (
@@ -38,6 +40,8 @@ func main() {
 	// So that each API server compares its caches with the storage, five to seven minutes after its start.
 	flag.DurationVar(&size.lasting, "lasting", 8*time.Minute, "how long the faults go on at least")
 	flag.BoolVar(&size.faults, "faults", true, "do it again under faults")
+	var long soakPlan
+	long.register()
 	binaries := flag.String("binaries", "", "`directory` of Kubernetes' programs")
 	named := flag.String("home", "", "`directory` that keeps data and logs; none by default")
 	flag.Usage = func() {
@@ -49,7 +53,15 @@ func main() {
 		syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
 	defer end()
 
+	if long.length > 0 {
+		if err := long.run(ctx, flag.Args(), *binaries, *named, size); err != nil {
+			fmt.Fprintln(os.Stderr, "the soak test failed:", err)
+			os.Exit(1)
+		}
+		return
+	}
 	table, violated := &table{}, false
+	expectRows(table)
 	for _, target := range flag.Args() {
 		name, server, _ := strings.Cut(target, "=")
 		violations, err := runOn(ctx, name, server, *binaries, *named, size, table)
@@ -79,7 +91,7 @@ func runOn(
 		return nil, err
 	}
 	defer remove()
-	fmt.Printf("\n%s: three members, three API servers, %d nodes; %s\n", name, size.nodes, home)
+	fmt.Fprintf(os.Stderr, "\n%s: three members, three API servers, %d nodes; %s\n", name, size.nodes, home)
 	begun := time.Now()
 	members, err := plane.StartMembers(ctx, server, home, 3)
 	if err != nil {

@@ -47,8 +47,11 @@ func (r *run) probeOnce(ctx context.Context, turn int) {
 	_, err := r.clients[turn%len(r.clients)].CoreV1().ConfigMaps(probesNamespace).
 		Patch(limited, fmt.Sprintf("probe-%d", turn%probedObjects), types.MergePatchType, patch,
 			metav1.PatchOptions{})
-	// What it is told is the writers' to count.
-	if err == nil {
+	switch {
+	case err == nil:
 		r.probes.acknowledged(turn, 0)
+	case ctx.Err() == nil:
+		r.failedProbes.acknowledged(turn, 0)
+		r.probeErrors.add(kindOf(err))
 	}
 }

@@ -49,6 +49,9 @@ type run struct {
 	errors *errorCounts
 	// Of the writers; of the probes.
 	ledger, probes *ledger
+	// When probes failed, and why.
+	failedProbes *ledger
+	probeErrors  errorCounts
 
 	mutex      sync.Mutex
 	violations []string
@@ -62,16 +65,7 @@ func newRun(
 		errors: &errorCounts{},
 	}
 	r.ledger, r.probes = &ledger{begun: r.begun}, &ledger{begun: r.begun}
-	// What happens at the same time as something else has a place of its own in the table.
-	table.expect(startRow)
-	for _, phase := range []string{"healthy", "faults"} {
-		for _, step := range everyStep {
-			table.expect(phase + ": " + step.name)
-		}
-	}
-	for _, kind := range everyFault {
-		table.expect(kind.name + ": longest write gap")
-	}
+	r.failedProbes = &ledger{begun: r.begun}
 	var err error
 	if r.etcd, err = members.Connect(); err != nil {
 		return nil, err
@@ -90,9 +84,22 @@ func newRun(
 	return r, nil
 }
 
+// expectRows orders the scenario's rows, since steps and faults happen at the same time.
+func expectRows(table *table) {
+	table.expect(startRow)
+	for _, phase := range []string{"healthy", "faults"} {
+		for _, step := range everyStep {
+			table.expect(phase + ": " + step.name)
+		}
+	}
+	for _, kind := range everyFault {
+		table.expect(kind.name + ": longest write gap")
+	}
+}
+
 // say prints what happens, with the time since the nodes were ready.
 func (r *run) say(format string, values ...any) {
-	fmt.Printf("%s %6.1f s  %s\n", r.name, time.Since(r.begun).Seconds(), fmt.Sprintf(format, values...))
+	fmt.Fprintf(os.Stderr, "%s %6.1f s  %s\n", r.name, time.Since(r.begun).Seconds(), fmt.Sprintf(format, values...))
 }
 
 func (r *run) row(name, cell string) { r.table.set(r.name, name, cell) }
@@ -108,6 +115,22 @@ func (r *run) violated(format string, values ...any) {
 
 // all is the whole scenario: the steps in calm, the steps under faults, and what must hold in the end.
 func (r *run) all(ctx context.Context) error {
+	err := r.withClients(ctx, func() {
+		r.steps(ctx, "healthy", func() bool { return true })
+		if r.size.faults {
+			faults := r.startFaults(ctx)
+			r.steps(ctx, "faults", faults.finished)
+			faults.wait()
+		}
+	})
+	if err == nil {
+		r.costs()
+	}
+	return err
+}
+
+// withClients runs the writers, probes and watches during a task, and then checks what they have seen.
+func (r *run) withClients(ctx context.Context, task func()) error {
 	if err := r.create(ctx, 0, writersNamespace); err != nil {
 		return err
 	}
@@ -127,12 +150,7 @@ func (r *run) all(ctx context.Context) error {
 	defer helping.Wait()
 	defer enough()
 
-	r.steps(ctx, "healthy", func() bool { return true })
-	if r.size.faults {
-		faults := r.startFaults(ctx)
-		r.steps(ctx, "faults", faults.finished)
-		faults.wait()
-	}
+	task()
 	if ctx.Err() != nil {
 		writing.stop()
 		return ctx.Err()
@@ -143,7 +161,6 @@ func (r *run) all(ctx context.Context) error {
 	enough()
 	helping.Wait()
 	r.check(ctx, writing, seen)
-	r.costs()
 	return nil
 }
 
