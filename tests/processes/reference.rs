@@ -5,12 +5,15 @@ use std::{collections::BTreeSet, env, fs, os::unix::process::CommandExt, process
 const COMMANDS: &str = "\
 # Commands
 
-This page has the `--help` of every command. Without a command, `orrery` starts a member; see
+Each command's page has its `--help`, and that of its subcommands. Without a command, `orrery` starts a member; see
 [flags](flags.md) and the [command-line conventions](command-line.md). The `etcdutl` commands are
 available when the binary is invoked under that name.
 
 `orrery cluster`, `orrery throughput` and `orrery region force-recover` are aliases of
 `orrery migrate`, `orrery rate-limit` and `orrery recover`.
+
+| Command | Purpose |
+| --- | --- |
 ";
 const METRICS: &str = "\
 # Metrics
@@ -52,17 +55,34 @@ fn metrics_page_is_current() {
 }
 
 #[test]
-fn commands_page_is_current() {
+fn command_pages_are_current() {
     let mut connection = option_rows(&help("orrery snapshot save").unwrap());
     connection.retain(|row| row.contains("[env: "));
-    let mut page = format!("{COMMANDS}\n## Connection options\n\n{OPTIONS}{}", connection.concat());
     // The usage lines also name subcommands, which are rejected at the top level.
     let usage = cli::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
     let words: BTreeSet<_> = usage.flat_map(str::split_whitespace).collect();
-    for name in words.iter().filter(|word| word.starts_with(char::is_lowercase)) {
-        page.extend(section(&format!("orrery {name}"), "##", &connection));
+    let names = words.iter().filter(|word| word.starts_with(char::is_lowercase));
+    let commands = names.map(|name| format!("orrery {name}")).chain(["etcdutl".to_owned()]);
+
+    let mut index = COMMANDS.to_owned();
+    let mut files = BTreeSet::new();
+    for command in commands {
+        let Some(page) = section(&command, "#", &connection).filter(|page| !page.is_empty()) else {
+            continue;
+        };
+        let name = command.trim_start_matches("orrery ");
+        check(&format!("commands/{name}"), page.trim_start());
+        let about = page.split("\n\n").nth(1).unwrap();
+        let purpose = about.split(". ").next().unwrap().trim_end_matches('.');
+        index += &format!("| [`{command}`](commands/{name}.md) | {purpose} |\n");
+        files.insert(format!("{name}.md"));
     }
-    check("commands", &(page + &section("etcdutl", "##", &connection).unwrap()));
+    let options = connection.concat();
+    check("commands", &format!("{index}\n## Connection options\n\n{OPTIONS}{options}"));
+    for entry in fs::read_dir("docs/reference/commands").unwrap() {
+        let file = entry.unwrap().file_name().into_string().unwrap();
+        assert!(files.contains(&file), "docs/reference/commands/{file} has no command; delete it");
+    }
 }
 
 /// Returns the unwrapped help of `command`, or `None` if there is no such command.
@@ -85,7 +105,7 @@ fn section(command: &str, level: &str, connection: &[String]) -> Option<String> 
     let mut text = format!("\n{level} {command}\n\n{about}```text\n{usage}\n```\n");
     if let Some(list) = rest.strip_prefix("Commands:\n") {
         for name in list.lines().map_while(|line| line.split_whitespace().next()) {
-            text += &section(&format!("{command} {name}"), "###", connection).unwrap();
+            text += &section(&format!("{command} {name}"), "##", connection).unwrap();
         }
         return Some(text);
     }
@@ -95,7 +115,7 @@ fn section(command: &str, level: &str, connection: &[String]) -> Option<String> 
         text += &format!("\n{OPTIONS}{}", own.concat());
     }
     if !shared.is_empty() {
-        text += "\nAccepts the [connection options](#connection-options).\n";
+        text += "\nAccepts the [connection options](../commands.md#connection-options).\n";
     }
     Some(text)
 }
