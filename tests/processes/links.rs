@@ -11,6 +11,7 @@ const FOREIGN_FLAGS: &str = "\
     --filename --patch --prune --reuse-values --selector --skip-tests --slurpfile --values \
     --atomic --rollback-on-failure";
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
+const COMMAND_PAGES: &str = "docs/reference/commands/";
 
 /// File contents by path. Binary files are empty.
 type Files = BTreeMap<String, String>;
@@ -56,11 +57,13 @@ fn broken<'a>(files: &Files, path: &'a str, text: &'a str) -> Vec<&'a str> {
     let links = prose(text).flat_map(|line| line.split("](").skip(1));
     let mut broken: Vec<_> = links.filter_map(|rest| rest.split([')', ' ']).next()).collect();
     broken.retain(|link| !link.contains(':') && !resolves(path, link));
-    let page = path.strip_prefix("docs/").filter(|page| *page != "README.md");
+    // The pages of commands have a generated index.
+    let is_exempt = path == "docs/README.md" || path.starts_with(COMMAND_PAGES);
+    let page = path.strip_prefix("docs/").filter(|_| !is_exempt);
     broken.extend(page.filter(|page| !files["docs/README.md"].contains(&format!("]({page})"))));
     if path == "README.md" || path.starts_with("docs/") {
-        let pages = ["flags", "commands"].map(|name| &files[&format!("docs/reference/{name}.md")]);
-        let mut known: Vec<_> = pages.iter().flat_map(|page| words(page, "-")).collect();
+        let pages = files.iter().filter(|(path, _)| defines_flags(path));
+        let mut known: Vec<_> = pages.flat_map(|(_, page)| words(page, "-")).collect();
         known.extend(FOREIGN_FLAGS.split(' '));
         let flags = words(text, "-").filter(|word| word.starts_with("--") && !word.ends_with('-'));
         broken.extend(flags.filter(|flag| !known.contains(flag)));
@@ -70,6 +73,11 @@ fn broken<'a>(files: &Files, path: &'a str, text: &'a str) -> Vec<&'a str> {
         broken.extend(targets.filter(|target| !is_make_target(files, target)));
     }
     broken
+}
+
+fn defines_flags(path: &str) -> bool {
+    ["docs/reference/flags.md", "docs/reference/commands.md"].contains(&path)
+        || path.starts_with(COMMAND_PAGES)
 }
 
 fn is_make_target(files: &Files, target: &str) -> bool {

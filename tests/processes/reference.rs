@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, env, fs, os::unix::process::CommandExt, process
 const COMMANDS: &str = "\
 # Commands
 
-Each command's page has its `--help`, and that of its subcommands. Without a command, `orrery` starts a member; see
+Each command has a page with its `--help`. Without a command, `orrery` starts a member; see
 [flags](flags.md) and the [command-line conventions](command-line.md). The `etcdutl` commands are
 available when the binary is invoked under that name.
 
