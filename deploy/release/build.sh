@@ -49,6 +49,8 @@ for mapping in "$PWD=/orrery" "$CARGO_HOME=/cargo" "$(rustc --print sysroot)=/ru
 done
 export CXXFLAGS="-ffile-prefix-map=$CARGO_HOME=/cargo"
 export CFLAGS="$CXXFLAGS -ffile-prefix-map=$CARGO_TARGET_DIR=/target"
+# jemalloc would take these from the CPU and the kernel that build it. Linux maps memory beyond 48 bits only on request.
+export JEMALLOC_SYS_WITH_LG_VADDR=48 JEMALLOC_SYS_WITH_LG_HUGEPAGE=21
 if [ "$arch" = arm64 ]; then
     CXXFLAGS+=' -march=armv8-a+crc+aes+crypto'
     # jemalloc aborts if the kernel's pages are larger than it was built for.
