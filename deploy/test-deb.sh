@@ -25,7 +25,7 @@ cp "$package" "$root/orrery.deb"
 # The unit, with a program where the real one will be.
 sed 's|^ExecStart=.*|ExecStart=/bin/true|' systemd/orrery.service >"$work/orrery.service"
 if command -v systemd-analyze >/dev/null; then
-    systemd-analyze verify "$work/orrery.service"
+    systemd-analyze verify --man=no "$work/orrery.service"
 fi
 
 chroot "$root" dpkg --install /orrery.deb
