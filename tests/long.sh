@@ -2,6 +2,8 @@
 # `make test-long`: tests that take too long to run for every change. Each step is a make target.
 #
 #   long.sh [STEP...]     default: all steps except the optional ones
+#
+# RESUME=1 leaves out the steps that have passed in full on this commit.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 . tests/steps.sh
@@ -34,7 +36,13 @@ tests/get-go.sh >/dev/null
 if [ -z "${PROMETHEUS:-}" ] && prometheus=$(tests/get-prometheus.sh); then
     export PROMETHEUS=$prometheus
 fi
+passed_dir=$HOME/.cache/orrery/passed-steps
 for name; do
+    before=$(clean_commit)
+    if [ -n "${RESUME:-}" ] && has_passed "$passed_dir" "$before" "$name"; then
+        echo "=== $name has passed on this commit"
+        continue
+    fi
     case $name in
     fuzz) options=(SECONDS_EACH=60) ;;
     jepsen-smoke) options=(SEED=1) ;;
@@ -46,6 +54,7 @@ for name; do
         skip "$name: requires root"
     else
         step "$name" make --no-print-directory "$name" "${options[@]}"
+        [ "$(clean_commit)" != "$before" ] || record_pass "$passed_dir" "$before" "$name"
     fi
 done
 

@@ -25,6 +25,22 @@ check true 1 'failed: unexpected-skips' printf 'SKIPPED disks: \377\n'
 # shellcheck disable=SC2016 # The step expands it.
 check true 1 '  - power_loss: no disk' sh -c 'echo "SKIPPED power_loss: no disk" >>"$ORRERY_SKIP_LOG"'
 
+# check_recorded EXPECTED COMMIT COMMAND...: whether a later run on that commit may leave out this step.
+check_recorded() {
+    local recorded=no
+    rm -rf passed
+    bash -o pipefail -c '. "$0"; step one "${@:2}"; record_pass passed "$1" one; has_passed passed "$1" one' \
+        "$here/steps.sh" "${@:2}" >/dev/null && recorded=yes
+    [ "$recorded" = "$1" ] || { echo "${*:2}: recorded: $recorded"; exit 1; }
+}
+
+check_recorded yes abc true
+check_recorded no '' true
+check_recorded no abc false
+check_recorded no abc echo 'SKIPPED disks: no root'
+# shellcheck disable=SC2016 # The step expands it.
+check_recorded no abc sh -c 'echo "SKIPPED power_loss: no disk" >>"$ORRERY_SKIP_LOG"'
+
 echo 'module example.invalid/steps' >go.mod
 cat >steps_test.go <<'GO'
 package steps

@@ -13,6 +13,8 @@ touch "$ORRERY_SKIP_LOG" "$reports/steps"
 # step NAME COMMAND...: the steps after a failed one still run. It may be called in the background.
 step() {
     local name=$1 result=passed TIMEFORMAT='%0R %0U %0S'
+    local -x ORRERY_SKIP_LOG=$reports/$name.skips.log
+    : >"$ORRERY_SKIP_LOG"
     shift
     echo "=== $name"
     echo "$name" >>"$reports/steps"
@@ -23,6 +25,23 @@ step() {
 # skip NAME: REASON
 skip() {
     echo "SKIPPED $*" | tee -a "$ORRERY_SKIP_LOG"
+}
+
+# Prints the commit of the checkout, or nothing if it has changes.
+clean_commit() {
+    local changes
+    changes=$(git status --porcelain) && [ -z "$changes" ] && git rev-parse HEAD
+}
+
+# record_pass DIR COMMIT NAME: records the step if it has passed and skipped nothing, and there is a commit.
+record_pass() {
+    [ -n "$2" ] && [ "$(cat "$reports/$3.result")" = passed ] || return 0
+    grep -q '^[[:space:]]*SKIPPED' "$reports/$3"{,.skips}.log || { mkdir -p "$1" && echo "$3" >>"$1/$2"; }
+}
+
+# has_passed DIR COMMIT NAME
+has_passed() {
+    [ -n "$2" ] && grep -qsxF "$3" "$1/$2"
 }
 
 # finish TITLE: lists what was skipped, how long each step took and what failed. Fails if a step did, or with CI=true
