@@ -1,6 +1,7 @@
 # Benchmarks: `make bench SUITE=name`. ROWS=a,b selects scenarios. Uses the variables of tests/tests.mk.
 
 # Each of these updates the page of the same name in docs/reference/benchmarks/, which lists its options.
+# `make docs` then redraws its plot.
 PAGE_SUITES := performance availability gray-failures wan backup-restore migration rate-limits security kubernetes fault-tests
 # These only print their results.
 SMALL_SUITES := builds failover rolling-restart micro

@@ -57,7 +57,7 @@ pub(crate) fn write_page() -> anyhow::Result<()> {
     let saved = saved()?;
     let rows = saved.iter().flat_map(|r| r.result.iter().map(|line| cells(line, &r.commit)));
     let table = results::table(["", "target", "measured", "", "etcd", "commit"], rows);
-    results::update_page(PAGE.as_ref(), &format!("\n{}\n\n{table}\n", machines(&saved)))
+    results::update_page(PAGE.as_ref(), &[("regions", &format!("{}\n\n{table}", machines(&saved)))])
 }
 
 fn machines(results: &[Measurement]) -> String {

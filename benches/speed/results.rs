@@ -1,11 +1,9 @@
 //! Formats result tables, saves each scenario's rounds as JSON, and generates the results page.
 
-use std::{fmt::Write as _, fs};
-
-use orrery_plot::{Axis, Bars, Entry, Group, PALETTE, Scale, Swatch};
+use std::fmt::Write as _;
 
 use crate::{
-    measurement::{Series, Target, Unit, try_median},
+    measurement::{Series, Target, try_median},
     rows::{SCENARIOS, Scenario},
 };
 use testkit::{
@@ -16,7 +14,6 @@ use testkit::{
 /// Relative to the repository root.
 const RESULTS: &str = "benches/results/performance.jsonl";
 const PAGE: &str = "docs/reference/benchmarks/performance.md";
-const CHART: &str = "docs/reference/benchmarks/cpu-time.svg";
 
 /// Renders a Markdown table with aligned columns.
 pub(crate) fn table(lines: &[Series]) -> String {
@@ -48,17 +45,16 @@ fn cells(line: &Series) -> [String; 7] {
     .map(Option::unwrap_or_default)
 }
 
-/// Saves a scenario's results and regenerates the page and its chart.
+/// Saves a scenario's results and regenerates the page.
 pub(crate) fn save(record: &Record<Vec<Series>>) -> anyhow::Result<()> {
     results::save(RESULTS.as_ref(), record)?;
     write_page()
 }
 
-/// Generates the page and its chart from the saved results.
+/// Generates the page from the saved results.
 pub(crate) fn write_page() -> anyhow::Result<()> {
     let records = results::read::<Vec<Series>>(RESULTS.as_ref())?;
     let mut page = String::new();
-    let mut groups = Vec::new();
     let mut missing = Vec::new();
     for case in SCENARIOS {
         let Some(record) = records.iter().find(|record| record.scenario == case.name) else {
@@ -73,7 +69,6 @@ pub(crate) fn write_page() -> anyhow::Result<()> {
             rounds => format!("{rounds} rounds"),
         };
         write!(page, "\n## {name}\n\n{title}. {rounds} at {commit}, on {machine}.\n\n{table}")?;
-        groups.extend(lines.iter().filter_map(|line| group(case, line)));
     }
     if !missing.is_empty() {
         page.push_str("\n## Not measured\n\n");
@@ -81,25 +76,5 @@ pub(crate) fn write_page() -> anyhow::Result<()> {
     for Scenario { name, title, .. } in missing {
         writeln!(page, "- `{name}`: {title}.")?;
     }
-    fs::write(CHART, plot(groups).to_svg())?;
-    results::update_page(PAGE.as_ref(), &page)
-}
-
-/// Returns the bar group for a series, if it measures CPU time per request.
-fn group(case: &Scenario, line: &Series) -> Option<Group> {
-    let part = line.what.strip_suffix("CPU time")?.trim_end_matches(": ");
-    let name = format!("{} {part}", case.name).trim_end().to_owned();
-    Some(Group { name, values: vec![try_median(&line.ours), try_median(&line.other)] })
-}
-
-fn plot(groups: Vec<Group>) -> Bars {
-    let title = "CPU time per request, all members: Orrery above, etcd below";
-    let entry = |name: &str, colour| Entry { name: name.to_owned(), colour, swatch: Swatch::Area };
-    Bars {
-        title: title.to_owned(),
-        axis: Axis::fitted(title, Scale::Logarithmic, Unit::Seconds.plot_unit()),
-        series: vec![entry("Orrery", PALETTE[0]), entry("etcd", PALETTE[1])],
-        reference: Some(1),
-        groups,
-    }
+    results::update_page(PAGE.as_ref(), &[("scenarios", &page)])
 }

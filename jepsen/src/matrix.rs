@@ -131,7 +131,12 @@ pub fn pending(results: &Path) -> Result<Vec<Plan>> {
 /// Fails if the results cannot be read or the summary cannot be written.
 pub fn summarize(results: &Path, summary: &Path) -> Result<()> {
     let cells = Cell::read_all(results).context("results")?;
-    testkit::results::update_page(summary, &format!("\n{}", summary::results_markdown(&cells)))?;
+    let (verdict, tables) = (summary::verdict_markdown(&cells), summary::results_markdown(&cells));
+    let verdict = match pending(results)?.len() {
+        0 => verdict,
+        count => format!("{verdict} Cells without a result: {count}."),
+    };
+    testkit::results::update_page(summary, &[("verdict", &verdict), ("results", &tables)])?;
     fs::write(results.with_extension("html"), summary::index_html(&cells))?;
     Ok(())
 }

@@ -124,6 +124,7 @@ pub fn matrix(
     pending.retain(|plan| nemeses.is_empty() || matches(&plan.nemesis.name()));
     print(&format!("{} of {} cells left", pending.len(), matrix::cells().len()));
     pending.truncate(limit.unwrap_or(usize::MAX));
+    matrix::summarize(&paths.results, &paths.summary)?;
     let _lock = isolate::lock_machine()?;
     let pending = Mutex::new(pending.into_iter());
     let lock = || pending.lock().unwrap_or_else(PoisonError::into_inner);

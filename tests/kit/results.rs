@@ -11,8 +11,7 @@ use serde::{
     de::{DeserializeOwned, IgnoredAny},
 };
 
-/// Markers around the generated part of a page. Without the second, it extends to the end.
-const BEGIN: &str = "<!-- begin generated -->\n";
+/// Ends a generated section of a page.
 const END: &str = "<!-- end generated -->\n";
 
 /// The latest result of one scenario.
@@ -51,17 +50,23 @@ pub fn save<T: Serialize>(file: &Path, record: &Record<T>) -> Result<()> {
         .with_context(|| file.display().to_string())
 }
 
-/// Replaces the generated part of `page`, or creates the page.
+/// Replaces the generated sections of `page`, each given as its name and text, or creates the page.
 ///
 /// # Errors
-/// Fails if an existing page has no marker, or cannot be read or written.
-pub fn update_page(page: &Path, generated: &str) -> Result<()> {
-    let old = read_text(page)?;
-    let parts = if old.is_empty() { Some(("", "")) } else { old.split_once(BEGIN) };
-    let (before, rest) =
-        parts.with_context(|| format!("{} has no begin marker", page.display()))?;
-    let after = rest.find(END).map_or("", |end| &rest[end..]);
-    Ok(fs::write(page, format!("{before}{BEGIN}{generated}{after}"))?)
+/// Fails if an existing page lacks a section's markers, or cannot be read or written.
+pub fn update_page(page: &Path, sections: &[(&str, &str)]) -> Result<()> {
+    let begin = |name| format!("<!-- begin generated: {name} -->\n");
+    let mut text = read_text(page)?;
+    if text.is_empty() {
+        text = sections.iter().map(|(name, _)| begin(name) + END).collect();
+    }
+    for (name, section) in sections {
+        let missing = || format!("{} has no generated section {name}", page.display());
+        let (before, rest) = text.split_once(&begin(name)).with_context(missing)?;
+        let (_, after) = rest.split_once(END).with_context(missing)?;
+        text = format!("{before}{}\n{}\n\n{END}{after}", begin(name), section.trim());
+    }
+    Ok(fs::write(page, text)?)
 }
 
 /// Renders a Markdown table. Columns are aligned, since it is also printed to terminals.
@@ -96,12 +101,14 @@ mod tests {
     #[test]
     fn update_keeps_the_text_around_the_markers() {
         let page = tempfile::NamedTempFile::new().unwrap();
-        fs::write(&page, format!("intro\n{BEGIN}old\n{END}notes\n")).unwrap();
-        update_page(page.path(), &table(["a"], [["1".to_owned()]])).unwrap();
-        let expected = format!("intro\n{BEGIN}| a   |\n| --- |\n| 1   |\n{END}notes\n");
-        assert_eq!(fs::read_to_string(&page).unwrap(), expected);
+        let text = |first: &str| {
+            let section = |name, text| format!("<!-- begin generated: {name} -->\n{text}{END}");
+            format!("intro\n{}method\n{}notes\n", section("a", first), section("b", "kept\n"))
+        };
+        fs::write(&page, text("old\n")).unwrap();
+        update_page(page.path(), &[("a", &table(["a"], [["1".to_owned()]]))]).unwrap();
+        assert_eq!(fs::read_to_string(&page).unwrap(), text("\n| a   |\n| --- |\n| 1   |\n\n"));
 
-        fs::write(&page, "no marker").unwrap();
-        update_page(page.path(), "new").unwrap_err();
+        update_page(page.path(), &[("c", "new")]).unwrap_err();
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     stats::{self, Counts, Operation, Quantiles, operations, seconds},
 };
 
-pub use markdown::results_markdown;
+pub use markdown::{results_markdown, verdict_markdown};
 pub use page::index_html;
 
 /// Result of one run.

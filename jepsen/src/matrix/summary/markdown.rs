@@ -1,56 +1,40 @@
-//! Renders the matrix summary as Markdown.
+//! Renders the matrix summary as Markdown, for the manual. The HTML summary lists every cell.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
 use orrery_plot::markup::{grouped, shorten};
+use testkit::{results::table, statistics::median};
 
-use super::{Cell, Comparison, Recovery, Tally, Validity, comparisons, sorted};
+use super::{Cell, Tally, Validity, comparisons, sorted};
 
 /// Line and column limits for a reason. The full text is in the stored result.
 const REASON_LINES: usize = 20;
 const REASON_COLUMNS: usize = 300;
 
-/// Renders the summary of all cells.
-pub fn results_markdown(cells: &[Cell]) -> String {
-    let mut text = String::from("## Summary\n\n");
-    summary(&mut text, cells);
-    failures(&mut text, cells);
-    grid(&mut text, cells);
-    recovery(&mut text, cells);
-    cell_table(&mut text, cells);
-    text
+/// Renders the verdicts and totals of Orrery's cells.
+pub fn verdict_markdown(cells: &[Cell]) -> String {
+    let orrery: Vec<_> = cells.iter().filter(|cell| !cell.is_etcd()).collect();
+    let sum = |field: fn(&Cell) -> u64| grouped(orrery.iter().map(|cell| field(cell)).sum());
+    let seconds: f64 = orrery.iter().map(|cell| cell.duration_s).sum();
+    format!(
+        "**{}.** In {:.1} h under load, {} requests were checked, through {} faults and {} losses \
+         of the leader. Measured at {}.",
+        Tally::new(orrery.iter().copied()).summary(),
+        seconds / 3600.0,
+        sum(|cell| cell.calls),
+        sum(|cell| cell.faults.len() as u64),
+        sum(|cell| cell.leaders_lost),
+        distinct(orrery.iter().map(|cell| cell.commit.as_str())),
+    )
 }
 
-fn summary(text: &mut String, cells: &[Cell]) {
-    let orrery: Vec<_> = cells.iter().filter(|cell| !cell.is_etcd()).collect();
-    let tally = Tally::new(orrery.iter().copied());
-    let _ = writeln!(
-        text,
-        "**{}.** An unknown verdict is not a pass.\n\n| | |\n|---|---|",
-        tally.summary()
-    );
-    let sum = |field: fn(&Cell) -> u64| grouped(orrery.iter().map(|cell| field(cell)).sum());
-    let kinds = [sum(|c| c.steps.ok), sum(|c| c.steps.fail), sum(|c| c.steps.info)];
-    let large = orrery.iter().filter(|cell| cell.members >= 5).count();
-    let seconds: f64 = orrery.iter().map(|cell| cell.duration_s).sum();
-    let servers: BTreeSet<_> = cells.iter().map(|cell| escape(&cell.server)).collect();
-    let commits: BTreeSet<_> = orrery.iter().map(|cell| escape(&cell.commit)).collect();
-    let list = |set: BTreeSet<String>| set.into_iter().collect::<Vec<_>>().join(", ");
-    let rows = [
-        ("Operations", sum(|cell| cell.steps.total())),
-        ("of which ok / fail / info", kinds.join(" / ")),
-        ("Requests checked", sum(|cell| cell.calls)),
-        ("Faults", sum(|cell| cell.faults.len() as u64)),
-        ("Leaders lost", sum(|cell| cell.leaders_lost)),
-        ("Under load", format!("{:.1} h", seconds / 3600.0)),
-        ("Cells with 5 or more members", large.to_string()),
-        ("etcd reference cells", (cells.len() - orrery.len()).to_string()),
-        ("Servers", list(servers)),
-        ("Commits", list(commits)),
-    ];
-    for (name, value) in rows {
-        let _ = writeln!(text, "| {name} | {value} |");
-    }
+/// Renders the cells that are not valid, the comparison with etcd, and a row for each nemesis.
+pub fn results_markdown(cells: &[Cell]) -> String {
+    let mut text = String::new();
+    failures(&mut text, cells);
+    let _ = write!(text, "\n## Compared with etcd\n\n{}", compared_with_etcd(cells));
+    let _ = write!(text, "\n## Results by nemesis\n\n{}", by_nemesis(cells));
+    text
 }
 
 fn failures(text: &mut String, cells: &[Cell]) {
@@ -90,108 +74,54 @@ fn failures(text: &mut String, cells: &[Cell]) {
     }
 }
 
-/// Renders the count of valid cells per workload (rows) and nemesis (columns).
-fn grid(text: &mut String, cells: &[Cell]) {
+fn compared_with_etcd(cells: &[Cell]) -> String {
+    let rows = comparisons(cells).into_iter().filter_map(|pair| {
+        let (orrery, etcd) = (pair.orrery?, pair.etcd?);
+        Some([
+            escape(pair.fault),
+            seconds(Some(orrery.outage)),
+            seconds(Some(etcd.outage)),
+            longest(orrery.max, orrery.timeouts),
+            longest(etcd.max, etcd.timeouts),
+        ])
+    });
+    table(["fault", "longest outage", "etcd", "longest recovery", "etcd"], rows)
+}
+
+fn by_nemesis(cells: &[Cell]) -> String {
     let orrery = || cells.iter().filter(|cell| !cell.is_etcd());
-    let workloads: BTreeSet<_> = orrery().map(|cell| cell.workload.as_str()).collect();
     let nemeses: BTreeSet<_> = orrery().map(|cell| cell.nemesis.as_str()).collect();
-    text.push_str("\n## Workloads and nemeses\n\nValid cells out of all cells run.\n\n| |");
-    for nemesis in &nemeses {
-        let _ = write!(text, " {} |", escape(nemesis));
-    }
-    let _ = writeln!(text, "\n|---|{}", ":---:|".repeat(nemeses.len()));
-    for workload in workloads {
-        let _ = write!(text, "| {} |", escape(workload));
-        for nemesis in &nemeses {
-            let matching =
-                orrery().filter(|cell| cell.workload == workload && cell.nemesis == *nemesis);
-            let tally = Tally::new(matching);
-            let _ = match (tally.total(), tally.valid) {
-                (0, _) => write!(text, " |"),
-                (all, valid) if all == valid => write!(text, " {valid} of {all} |"),
-                (all, valid) => write!(text, " **{valid} of {all}** |"),
-            };
-        }
-        text.push('\n');
-    }
+    let row = |nemesis: &str| {
+        let cells: Vec<_> = orrery().filter(|cell| cell.nemesis == nemesis).collect();
+        let tally = Tally::new(cells.iter().copied());
+        let emphasis = if tally.valid == tally.total() { "" } else { "**" };
+        let faults: Vec<_> = cells.iter().flat_map(|cell| &cell.faults).collect();
+        let recoveries: Vec<_> = faults.iter().filter_map(|fault| fault.recovery_s).collect();
+        let timeouts = faults.len() - recoveries.len();
+        [
+            escape(nemesis),
+            format!("{emphasis}{} of {}{emphasis}", tally.valid, tally.total()),
+            distinct(cells.iter().map(|cell| cell.workload.as_str())),
+            faults.len().to_string(),
+            seconds((!recoveries.is_empty()).then(|| median(recoveries.iter().copied()))),
+            longest(recoveries.into_iter().reduce(f64::max), timeouts),
+        ]
+    };
+    let head = ["nemesis", "valid", "workloads", "faults", "median recovery", "longest recovery"];
+    table(head, nemeses.into_iter().map(row))
 }
 
-fn cell_table(text: &mut String, cells: &[Cell]) {
-    text.push_str(
-        "\n## Cells\n\n| verdict | workload | nemesis | members | seed | server | s | ok | fail | \
-         info | requests | leaders lost | faults | p50 ms | p99 ms | ok/s | when | commit |\n\
-         |---|---|---|---:|---:|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|---|---|\n",
-    );
-    for cell in sorted(cells) {
-        let verdict = match cell.verdict {
-            Validity::Valid => "valid".to_owned(),
-            bad => format!("**{}**", bad.as_str()),
-        };
-        let ms = |value: Option<f64>| value.map_or("–".to_owned(), |ms| format!("{ms:.2}"));
-        let date: String = cell.began_at.chars().take(10).collect();
-        let commit: String = cell.commit.chars().take(10).collect();
-        let row = [
-            verdict,
-            escape(&cell.workload),
-            escape(&cell.nemesis),
-            cell.members.to_string(),
-            cell.seed.to_string(),
-            escape(&cell.server),
-            format!("{:.0}", cell.duration_s),
-            grouped(cell.steps.ok),
-            grouped(cell.steps.fail),
-            grouped(cell.steps.info),
-            grouped(cell.calls),
-            cell.leaders_lost.to_string(),
-            cell.faults.len().to_string(),
-            ms(cell.p50_ms),
-            ms(cell.p99_ms),
-            format!("{:.0}", cell.throughput),
-            escape(&date),
-            escape(&commit),
-        ];
-        let _ = writeln!(text, "| {} |", row.join(" | "));
-    }
+/// Formats the longest recovery, which is unknown if any timed out.
+fn longest(max: Option<f64>, timeouts: usize) -> String {
+    if timeouts == 0 { seconds(max) } else { format!("**{timeouts} timed out**") }
 }
 
-fn recovery(text: &mut String, cells: &[Cell]) {
-    let rows = comparisons(cells);
-    if rows.is_empty() {
-        return;
-    }
-    text.push_str(
-        "\n## Recovery\n\nTime from the end of a fault to the next response, and the longest \
-         outage across all clients, in seconds. etcd values, where present, use the \
-         same workload, nemesis and seed.\n\n| workload | nemesis | members | seed | fault | \
-         count | p50 | max | outage | timeouts | etcd p50 | etcd max | etcd outage | etcd \
-         timeouts |\n|---|---|---:|---:|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n",
-    );
-    for Comparison { cell, fault, orrery, etcd } in rows {
-        let show = |stats: Option<Recovery>, field: fn(Recovery) -> Option<f64>| {
-            stats.and_then(field).map_or("–".to_owned(), |seconds| format!("{seconds:.3}"))
-        };
-        let timeouts = |stats: Option<Recovery>| match stats {
-            None | Some(Recovery { timeouts: 0, .. }) => String::new(),
-            Some(Recovery { timeouts, .. }) => format!("**{timeouts}**"),
-        };
-        let row = [
-            escape(&cell.workload),
-            escape(&cell.nemesis),
-            cell.members.to_string(),
-            cell.seed.to_string(),
-            escape(fault),
-            orrery.map_or(0, |r| r.count).to_string(),
-            show(orrery, |r| r.p50),
-            show(orrery, |r| r.max),
-            show(orrery, |r| Some(r.outage)),
-            timeouts(orrery),
-            show(etcd, |r| r.p50),
-            show(etcd, |r| r.max),
-            show(etcd, |r| Some(r.outage)),
-            timeouts(etcd),
-        ];
-        let _ = writeln!(text, "| {} |", row.join(" | "));
-    }
+fn seconds(value: Option<f64>) -> String {
+    value.map_or("–".to_owned(), |seconds| format!("{seconds:.2} s"))
+}
+
+fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    Vec::from_iter(names.map(escape).collect::<BTreeSet<_>>()).join(", ")
 }
 
 /// Escapes text for a table cell, so that it cannot start a line, cell, link, element or emphasis.

@@ -61,6 +61,11 @@ fn cell(server: &str, recoveries: &[Option<u64>], verdict: Verdict) -> Cell {
     Cell::from(&history(server, recoveries), &[result("replay", verdict)], "abcdef0")
 }
 
+/// Removes the padding of table cells.
+fn unaligned(text: &str) -> String {
+    Vec::from_iter(text.split(' ').filter(|word| !word.is_empty())).join(" ")
+}
+
 /// Asserts that the page is well-formed and has no script.
 #[track_caller]
 fn check(html: &str) {
@@ -111,12 +116,10 @@ fn recovery_is_compared_with_etcd_at_same_seed() {
         cell("orrery 0.1.0", &[Some(300), Some(100), Some(500), None], Verdict::Valid),
         cell("etcd 3.6.0", &[Some(1_200), Some(1_200), Some(1_400)], Verdict::Valid),
     ];
-    let text = results_markdown(&cells);
-    assert!(
-        text.contains("| kill | 4 | 0.300 | 0.500 | 0.000 | **1** | 1.200 | 1.400 | 0.000 |  |"),
-        "{text}"
-    );
-    assert!(text.contains("**1 cell: 1 valid, 0 violated, 0 unknown.**"), "{text}");
+    let text = unaligned(&results_markdown(&cells));
+    assert!(text.contains("| kill | 0.00 s | 0.00 s | **1 timed out** | 1.40 s |"), "{text}");
+    assert!(text.contains("| kill | 1 of 1 | register | 4 | 0.30 s | **1 timed out** |"), "{text}");
+    assert!(verdict_markdown(&cells).contains("**1 cell: 1 valid, 0 violated, 0 unknown.**"));
     let html = index_html(&cells);
     check(&html);
     assert!(html.contains(">300 ms (0.25×)<"), "{html}");
@@ -133,7 +136,7 @@ fn failures_are_listed_first() {
     let pos = |needle: &str| text.find(needle).unwrap_or_else(|| panic!("{needle} in {text}"));
     assert!(pos("### violated: register under kill, seed 7") < pos("### unknown: register"));
     assert!(pos("\n    lost 3\n    at revision 9\n") < pos("\n    too late\n"));
-    assert!(pos("### unknown: register") < pos("| register | **1 of 3** |"));
+    assert!(pos("### unknown: register") < pos("| **1 of 3** |"));
     let html = index_html(&cells);
     check(&html);
     assert!(html.contains("A guarantee was violated"));
@@ -145,7 +148,8 @@ fn escapes_hostile_text() {
     (cell.workload, cell.nemesis) = (HOSTILE.to_owned(), HOSTILE.to_owned());
     (cell.commit, cell.report) = (HOSTILE.to_owned(), HOSTILE.to_owned());
     check(&index_html(&[cell.clone()]));
-    let text = results_markdown(&[cell]);
+    let cells = [cell];
+    let text = verdict_markdown(&cells) + &results_markdown(&cells);
     for line in text.lines().filter(|line| !line.starts_with("    ")) {
         assert!(!line.contains("<script") || line.contains("\\<script"), "{line}");
         assert!(!line.starts_with("# c") && !line.starts_with("```"), "{line}");
@@ -157,5 +161,6 @@ fn renders_empty_matrix() {
     let html = index_html(&[]);
     check(&html);
     assert!(html.contains("Nothing was run yet"));
-    assert!(results_markdown(&[]).contains("**0 cells"));
+    assert!(verdict_markdown(&[]).contains("**0 cells"));
+    assert!(results_markdown(&[]).contains("| nemesis |"));
 }
