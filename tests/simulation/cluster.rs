@@ -324,7 +324,7 @@ fn detects_write_that_overtakes_backlog() {
 #[ignore = "sets a process-wide failpoint"]
 fn detects_versions_left_by_compaction() {
     fail::cfg("replaced-versions-stay", "return").unwrap();
-    assert_detected(Bug::None, 20);
+    assert_detected_by(Bug::None, 20, "the index has versions without a revision");
 }
 
 #[test]

@@ -122,6 +122,9 @@ async fn wait_members(ctx: &ClientContext, revision: i64) -> i64 {
 
 async fn check_hashes(ctx: &ClientContext, revision: i64) -> Result<(), String> {
     let all = summaries(ctx, revision).await.ok_or("a member is down")?;
+    if all.iter().any(|summary| summary.dangling_versions > 0) {
+        return Err(format!("the index has versions without a revision: {all:?}"));
+    }
     let differs = all.iter().any(|summary| summary.hash.is_none() || summary.hash != all[0].hash);
     if differs { Err(format!("members diverge at {revision}: {all:?}")) } else { Ok(()) }
 }

@@ -21,6 +21,7 @@ use base::{
 };
 use member::{Node, ServingMode};
 use node::{Caller, Freshness, PresentedCredentials, RedirectScope, Redirector};
+use storage::{Snapshot, tables::Table};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -76,6 +77,8 @@ pub(crate) struct Summary {
     pub proposals: usize,
     /// HashKV at the requested revision, if the member has reached it.
     pub hash: Option<(u32, i64)>,
+    /// How many more rows the index has than the history. Only counted along with the hash.
+    pub dangling_versions: usize,
 }
 
 /// Error returned by a call.
@@ -267,9 +270,30 @@ async fn handle(
             };
             let leases = view.leases()?.len();
             let proposals = node.proposer.pending();
-            Reply::Summary(Summary { revision: current, leases, proposals, hash })
+            let dangling_versions = hash.map_or(Ok(0), |_| dangling(view.keys().snapshot()))?;
+            Reply::Summary(Summary {
+                revision: current,
+                leases,
+                proposals,
+                hash,
+                dangling_versions,
+            })
         }
     })
+}
+
+/// Counts the index rows in excess of the revisions. A compaction removes the former first.
+fn dangling(snapshot: &Snapshot) -> Result<usize, storage::Error> {
+    let count = |table| {
+        let (mut cursor, mut rows) = (snapshot.uncached_cursor(table), 0_usize);
+        cursor.seek(&[])?;
+        while cursor.row().is_some() {
+            rows += 1;
+            cursor.step()?;
+        }
+        Ok::<_, storage::Error>(rows)
+    };
+    Ok(count(Table::Versions)?.saturating_sub(count(Table::Revisions)?))
 }
 
 fn watch(node: &Node, create: WatchCreateRequest, closed: CancellationToken) -> WatchStream {
