@@ -6,4 +6,5 @@ set -euo pipefail
 
 file=$(realpath -m "$1")
 cd "$(dirname "$0")/../../tests"
-CGO_ENABLED=0 go build -trimpath -buildvcs=false -ldflags='-s -w' -o "$file" go.etcd.io/etcd/etcdctl/v3
+# Without inlining it is smaller, which keeps the image under 80 MB.
+CGO_ENABLED=0 go build -trimpath -buildvcs=false -gcflags=all=-l -ldflags='-s -w' -o "$file" go.etcd.io/etcd/etcdctl/v3
