@@ -258,28 +258,22 @@ async fn handle(
         }
         Request::Cancelled(..) | Request::Redirectable(..) => unreachable!("nested request"),
         Request::Watch(create) => Reply::Watch(watch(node, create, closed)),
-        Request::Summary(revision) => {
-            let view = node.reader.view(Freshness::Any).await?;
-            let current = view.keys().revision().get();
-            let hash = match revision <= current {
-                true => {
-                    let hash = view.keys().hash_kv(revision)?;
-                    Some((hash.hash, hash.compact_revision.map_or(0, Revision::get)))
-                }
-                false => None,
-            };
-            let leases = view.leases()?.len();
-            let proposals = node.proposer.pending();
-            let dangling_versions = hash.map_or(Ok(0), |_| dangling(view.keys().snapshot()))?;
-            Reply::Summary(Summary {
-                revision: current,
-                leases,
-                proposals,
-                hash,
-                dangling_versions,
-            })
-        }
+        Request::Summary(revision) => Reply::Summary(summarize(node, revision).await?),
     })
+}
+
+async fn summarize(node: &Node, revision: i64) -> Result<Summary, node::Error> {
+    let view = node.reader.view(Freshness::Any).await?;
+    let current = view.keys().revision().get();
+    let (mut hash, mut dangling_versions) = (None, 0);
+    if revision <= current {
+        let found = view.keys().hash_kv(revision)?;
+        hash = Some((found.hash, found.compact_revision.map_or(0, Revision::get)));
+        dangling_versions = dangling(view.keys().snapshot())?;
+    }
+    let leases = view.leases()?.len();
+    let proposals = node.proposer.pending();
+    Ok(Summary { revision: current, leases, proposals, hash, dangling_versions })
 }
 
 /// Counts the index rows in excess of the revisions. A compaction removes the former first.
