@@ -122,7 +122,11 @@ impl Plan {
 /// Fails if the results cannot be read.
 pub fn pending(results: &Path) -> Result<Vec<Plan>> {
     let done = Cell::read_all(results).context("results")?;
-    Ok(cells().into_iter().filter(|plan| !plan.is_done(&done)).collect())
+    Ok(without_result(&done))
+}
+
+fn without_result(done: &[Cell]) -> Vec<Plan> {
+    cells().into_iter().filter(|plan| !plan.is_done(done)).collect()
 }
 
 /// Writes the summary of all results.
@@ -132,7 +136,7 @@ pub fn pending(results: &Path) -> Result<Vec<Plan>> {
 pub fn summarize(results: &Path, summary: &Path) -> Result<()> {
     let cells = Cell::read_all(results).context("results")?;
     let (verdict, tables) = (summary::verdict_markdown(&cells), summary::results_markdown(&cells));
-    let verdict = match pending(results)?.len() {
+    let verdict = match without_result(&cells).len() {
         0 => verdict,
         count => format!("{verdict} Cells without a result: {count}."),
     };
