@@ -8,7 +8,7 @@ controlPlaneEndpoint: "control-plane.example:6443"
 etcd:
   local:
     imageRepository: registry.example/orrery
-    imageTag: 3.7.0-orrery.0.2.0
+    imageTag: 3.7.0-orrery.0.3.0
     dataDir: /var/lib/etcd
     # Any etcd flag, without the leading dashes.
     extraArgs:

@@ -2,7 +2,7 @@ apiVersion: v2
 name: orrery
 description: A distributed key-value store with the etcd v3 API
 type: application
-version: 0.2.0
-appVersion: "0.2.0"
+version: 0.3.0
+appVersion: "0.3.0"
 kubeVersion: ">=1.27.0-0"
 keywords: [etcd, key-value, raft]
