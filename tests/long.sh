@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.." || exit
 rust_steps=(rust-tests-long simulate simulate-witness simulate-gray simulate-joining simulate-bootstrap
     simulate-read-modes simulate-batching fuzz)
 go_steps=(web-ui-test etcd-suite interop-older recovery recovery-broken encryption-kills many-leases kubernetes
-    advice-test runbook-test jetcd clients suites bench-smoke)
+    advice-test upgrade-test runbook-test jetcd clients suites bench-smoke)
 root_steps=(jepsen-smoke memory-limit deb-test systemd-test compose-test compose-up-test compose-kubernetes-test
     helm-test release-test arm64-test reproducible-test)
 default=("${rust_steps[@]}" "${go_steps[@]}" "${root_steps[@]}")

@@ -20,7 +20,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart
 .PHONY: $(BY_CARGO) peers go-check go-helpers interop interop-older manual-test recovery recovery-broken
-.PHONY: formats-test advice-test runbook-test web-ui-test helm-test encryption-kills
+.PHONY: formats-test advice-test upgrade-test runbook-test web-ui-test helm-test encryption-kills
 .PHONY: many-leases memory-limit clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
@@ -67,7 +67,11 @@ formats-test:
 
 # Causes each finding of `orrery status`, and follows its advice (SCENARIOS=quota).
 advice-test:
-	peers=$(PEERS) && server=$(TESTED_BIN) && tests/manual/run-advice.sh "$$server" "$$peers" $(SCENARIOS)
+	peers=$(PEERS) && server=$(TESTED_BIN) && tests/manual/run-scenarios.sh advice "$$server" "$$peers" $(SCENARIOS)
+
+# Upgrades a cluster of each release under load, and restores its backup (SCENARIOS=0.2.0).
+upgrade-test:
+	peers=$(PEERS) && server=$(TESTED_BIN) && tests/manual/run-scenarios.sh upgrade "$$server" "$$peers" $(SCENARIOS)
 
 # The recovery and maintenance pages with --members, TLS, authentication and encryption.
 runbook-test:

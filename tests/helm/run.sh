@@ -18,9 +18,9 @@ if ! command -v micromamba >/dev/null; then
 fi
 hash jq iptables 2>/dev/null || tests/install-packages.sh jq iptables
 tools=$(tests/helm/tools.sh)
-previous=${PREVIOUS_BIN:-$(tests/helm/previous.sh 6b24d98)}
+previous=${PREVIOUS_BIN:-$(tests/get-release.sh 6b24d98)}
 released_commit=fcf7ea10
-released=${RELEASED_BIN:-$(tests/helm/previous.sh $released_commit)}
+released=${RELEASED_BIN:-$(tests/get-release.sh $released_commit)}
 GITOPS=$(tests/helm/gitops-tools.sh)
 FLUX=$(tests/helm/flux-tools.sh)
 export GITOPS FLUX

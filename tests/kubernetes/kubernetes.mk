@@ -86,5 +86,5 @@ kubernetes-scenario-small:
 
 # An upgrade from release 0.2.0, and two hours of faults with all features on (root; ARGS='-soak 20m').
 kubernetes-soak:
-	server=$(SHIPPED_BIN) && released=$${RELEASED_BIN:-$$(tests/helm/previous.sh fcf7ea10)} \
+	server=$(SHIPPED_BIN) && released=$${RELEASED_BIN:-$$(tests/get-release.sh fcf7ea10)} \
 		&& tests/kubernetes/soak.sh "$$server" "$$released" $(ARGS)

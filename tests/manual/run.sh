@@ -3,7 +3,7 @@
 #
 #   run.sh ORRERY PEERS [PAGE...]   PEERS is a directory with etcd, etcdctl and etcdutl
 #                                   PAGE is, for example, operate/backup; default: all how-to pages
-#                                   or advice/NAME or formats/NAME, a scenario in this directory; see advice.bash and formats.bash
+#                                   or KIND/NAME, a scenario in this directory; see advice.bash, formats.bash and upgrade.bash
 #
 # The `sh` blocks of a page run in order in one shell, in an empty directory and in new network and
 # PID namespaces. The first failing command fails the page. HTML comments control the test:
@@ -64,7 +64,7 @@ case ${1:-} in
     ip link set lo up
     # shellcheck source=tests/manual/functions.bash
     . "$here/functions.bash"
-    if [[ $2 == advice/* || $2 == formats/* ]]; then
+    if [[ $2 == @(advice|formats|upgrade)/* ]]; then
         # shellcheck source=/dev/null
         . "$here/${2%/*}.bash"
         script=$(basename "$2").sh
@@ -96,7 +96,7 @@ shift 2
 
 pages=() total_run=0 total_excluded=0
 for page; do
-    [[ $page != advice/* && $page != formats/* ]] || { pages+=("$page"); continue; }
+    [[ $page != @(advice|formats|upgrade)/* ]] || { pages+=("$page"); continue; }
     page=${page##*docs/}
     page=${page%.md}
     counts=$(extract "$page" -v count=1)

@@ -1,11 +1,7 @@
 #!/bin/bash
 # A release that reports another version, and one that accepted a PEM file as its master key.
-if [ ! -x "$EARLIER_BIN/0.1.0/orrery" ] || [ ! -x "$EARLIER_BIN/0.2.0/orrery" ]; then
-    echo 'SKIPPED advice about earlier releases: their binaries were not found'
-    return
-fi
 configure_cluster
-PATH=$EARLIER_BIN/0.1.0:$PATH start_cluster
+PATH=$EARLIER_BIN/0.2.0-preview:$PATH start_cluster
 start_writer
 require_quorum
 openssl genpkey -algorithm ed25519 -out master.key

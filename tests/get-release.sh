@@ -1,7 +1,8 @@
 #!/bin/bash
-# Prints the path of a release's binary, which is built once: `previous.sh COMMIT`.
+# Prints the path of a release's binary, which is built once: `get-release.sh COMMIT`.
+# To use a published binary instead, install it at that path.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/.."
 
 commit=$1
 binary=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/peers/orrery-$commit

@@ -1,0 +1,88 @@
+#!/bin/bash
+# Upgrades a cluster of a released build, as the manual says: `make upgrade-test`. A scenario in upgrade/ is named after its release.
+
+# shellcheck source=tests/manual/formats.bash
+. "${here:?}/formats.bash"
+
+# as_released COMMAND...: runs a command or function with the scenario's release as `orrery`.
+as_released() {
+    PATH=$EARLIER_BIN/$(basename "${script:?}" .sh):$PATH "$@"
+}
+
+# Prints every key, with its revisions and lease. The argument is a revision; by default, the current one.
+all_keys() {
+    etcdctl get --prefix / --rev "${1:-0}" -w json | jq .kvs
+}
+
+current_revision() {
+    etcdctl get any -w json | jq .header.revision
+}
+
+# Writes to the released cluster, and sets `revision` and released.json to its state.
+write_released_data() {
+    write_keys /released
+    revision=$(current_revision)
+    all_keys >released.json
+    grep -c '"lease"' released.json
+}
+
+# has_upgraded COUNT: of three members, this many have the version of the build under test.
+has_upgraded() {
+    json_matches ".program.version as \$new | .members | length == 3 and (map(select(.version == \$new)) | length) == $1" \
+        orrery upgrade check
+}
+
+upgrade_under_load() {
+    eventually has_upgraded 0
+    start_writer
+    require_quorum
+    run_section operate/rolling-upgrade Steps
+    eventually has_upgraded 3
+    assert_no_write_lost
+    all_keys "$revision" | diff released.json -
+    eventually hashes_agree "$(current_revision)"
+}
+
+# hashes_agree REVISION
+hashes_agree() {
+    json_matches 'length == 3 and (map(.HashKV.hash) | unique | length == 1)' etcdctl endpoint hashkv --rev "$1"
+}
+
+# assert_restores DIRECTORY POINT STATE: one member that is restored from this backup has the keys in the file STATE.
+assert_restores() {
+    rm -rf restored.orrery
+    orrery backup restore --backup "file://$PWD/$1" --backup-key-file backup.key --to "$2" --data-dir restored.orrery
+    orrery --data-dir restored.orrery --listen-client-urls http://127.0.0.9:2379 --advertise-client-urls http://127.0.0.9:2379 \
+        --listen-peer-urls http://127.0.0.9:2380 &>>restored.log &
+    local server=$!
+    (
+        unset ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY
+        export ETCDCTL_ENDPOINTS=127.0.0.9:2379
+        eventually etcdctl get any
+        all_keys | diff "$3" -
+    )
+    kill "$server"
+    wait "$server"
+}
+
+# The upgrade of a cluster with a backup. The new build restores both what the release left, and what it has added to that.
+upgrade_with_backup() {
+    as_released cluster_with_backup
+    write_released_data
+    as_released wait_for_backup
+    # The members are paused, since they might rename a file during the copy.
+    xargs kill -STOP < <(cat m?.pid)
+    cp -a backup released-backup
+    xargs kill -CONT < <(cat m?.pid)
+    wait_healthy
+    upgrade_under_load
+
+    local upgraded
+    upgraded=$(current_revision)
+    all_keys "$upgraded" >upgraded.json
+    wait_for_backup
+    orrery backup verify --backup "file://$PWD/backup" --backup-key-file backup.key
+    assert_restores released-backup "$revision" released.json
+    assert_restores backup "$revision" released.json
+    assert_restores backup "$upgraded" upgraded.json
+}

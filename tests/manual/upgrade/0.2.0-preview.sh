@@ -1,0 +1,2 @@
+#!/bin/bash
+upgrade_with_backup
