@@ -1,6 +1,7 @@
 //! `orrery upgrade check`: preflight checks for a rolling upgrade, run with the new binary.
 
 mod health;
+mod rollback;
 
 use std::collections::BTreeMap;
 
@@ -96,6 +97,11 @@ impl UpgradeCheck {
             || self.status(member).is_none() && self.statuses.iter().any(is_later)
     }
 
+    /// Returns whether the member is running, but reports no status.
+    fn runs_first_release(&self, member: &RegionMember) -> bool {
+        self.status(member).is_none() && member.connected && !self.is_unresponsive(member)
+    }
+
     fn blockers(&self) -> Vec<String> {
         let mut blockers = self.alarms.clone();
         if !self.regions.leader_answered {
@@ -150,13 +156,21 @@ impl UpgradeCheck {
                 ));
             }
             let Some(status) = self.status(member) else {
-                notes.push(format!("{name} does not report its flags; all 0.1.0 flags are valid"));
+                let note = format!("{name} does not report its flags; all 0.1.0 flags are valid");
+                notes.extend(self.runs_first_release(member).then_some(note));
                 continue;
             };
+            let weakness = status.encryption.iter().map(|status| &status.weak_master_key);
+            notes.extend(weakness.filter(|weakness| !weakness.is_empty()).map(|weakness| {
+                format!("{name} has a weak master key; rotate it after the upgrade: {weakness}")
+            }));
             if status.health.is_none()
                 && (status.encryption.is_some() || !status.backup_to.is_empty())
             {
-                notes.push(format!("{name} does not check keys.json or its backup key file; do that before it stops"));
+                notes.push(format!(
+                    "{name} does not check keys.json or its backup key file; do that before it \
+                     stops. Its key files must not be PEM files"
+                ));
             }
             let advice = status.flags.iter().filter_map(|flag| config::advice(flag));
             notes.extend(advice.map(|advice| format!("{name}: {advice}")));
@@ -178,48 +192,6 @@ impl UpgradeCheck {
             (m.id == self.regions.leader, !m.is_learner, m.role() != Role::Witness, &m.name)
         });
         members
-    }
-
-    fn rollback_advice(&self) -> String {
-        let store = storage::Format::NEWEST as u32;
-        let mut members = self.restart_order();
-        members.retain(|m| self.status(m).is_none_or(|status| status.store_format < store));
-        let converted: Vec<_> = members.into_iter().map(RegionMember::display_name).collect();
-        let statuses = self.regions.members.iter().map(|member| self.status(member));
-        let formats = statuses.map(|s| s.map_or(Format::FIRST, |s| Format::from_wire(s.format)));
-        let mut text = "To roll back, do the same with the old binary.\n".to_owned();
-        if !converted.is_empty() {
-            text += &format!(
-                "  Unless --store-format=1 is set, the stores of {} are converted to format \
-                 {store}. To roll back,\n  first start this binary once with --store-format=1.\n",
-                converted.join(", ")
-            );
-        }
-        if self.statuses.iter().any(|status| status.encryption.is_some()) {
-            text += "  Releases before 0.2.0 cannot open encrypted data. For those, first decrypt \
-                     it with --encrypt-with=none.\n";
-        }
-        if let Some(oldest) = formats.min().filter(|oldest| *oldest < Format::NEWEST) {
-            let causes = [
-                (Format::PREFIXES, "`orrery migrate connect`"),
-                (Format::RATE_LIMITS, "`orrery rate-limit set`"),
-                (
-                    Format::QUOTAS,
-                    "a prefix quota (an existing one, once all members run this binary)",
-                ),
-                (Format::WANTED_MEMBERS, "`orrery members set`"),
-                (Format::AUDIT, "`orrery audit enable`"),
-                (Format::CAPACITY, "`orrery capacity set`"),
-                (Format::READ_MODES, "`orrery read-mode set`"),
-            ];
-            let newer = causes.iter().filter(|(format, _)| oldest < *format);
-            let cause = newer.map(|(_, cause)| *cause).collect::<Vec<_>>().join(" or\n  ");
-            text += &format!(
-                "  Rollback is impossible once a command format above {oldest} is needed: by\n  \
-                 {cause}.\n  Backups, --join and the web UI do not need one.\n"
-            );
-        }
-        text
     }
 
     /// Returns the report as JSON, with the members in restart order.
@@ -285,6 +257,7 @@ impl UpgradeCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::proto::encryption::EncryptionStatus;
 
     #[test]
     fn reports_blockers_restart_order_and_rollback() {
@@ -306,6 +279,10 @@ mod tests {
             noted_format: 99,
             store_format: 2,
             flags,
+            encryption: Some(EncryptionStatus {
+                weak_master_key: "a PEM header".into(),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let check = UpgradeCheck {
@@ -324,19 +301,9 @@ mod tests {
             "a has --warp-drive, which",
             "a: --enable-v2 is no longer",
             "one at a time: b, c, a.",
-            "the stores of b, c are converted",
-            "command format above 2",
+            "a has a weak master key",
         ] {
             assert!(report.contains(expected), "{expected}\n{report}");
         }
-    }
-
-    #[test]
-    fn only_quotas_prevent_rollback_to_format_5() {
-        let members = vec![RegionMember { id: 1, ..Default::default() }];
-        let regions = RegionsShowResponse { members, ..Default::default() };
-        let statuses = vec![MemberCare { id: 1, format: 5, ..Default::default() }];
-        let advice = UpgradeCheck { regions, statuses, ..Default::default() }.rollback_advice();
-        assert!(advice.contains("prefix quota") && !advice.contains("migrate"), "{advice}");
     }
 }

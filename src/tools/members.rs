@@ -170,7 +170,8 @@ impl Arguments {
             // The member may be about to be upgraded.
             Code::Unimplemented => AttemptError::Unavailable(Failure::new(
                 Exit::BadFeature,
-                "--endpoints must point to an Orrery release that supports wanted members",
+                "--endpoints must point to an Orrery release that supports wanted members, and \
+                 the leader must run one too",
             )),
             _ => AttemptError::Unavailable(rpc_failure(status)),
         };

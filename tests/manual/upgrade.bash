@@ -28,13 +28,13 @@ write_released_data() {
 
 # has_upgraded COUNT: of three members, this many have the version of the build under test.
 has_upgraded() {
-    json_matches ".program.version as \$new | .members | length == 3 and (map(select(.version == \$new)) | length) == $1" \
+    json_matches ".binary.version as \$new | .members | length == 3 and (map(select(.version == \$new)) | length) == $1" \
         orrery upgrade check
 }
 
 upgrade_under_load() {
     eventually has_upgraded 0
-    start_writer
+    [ -e acknowledged ] || start_writer
     require_quorum
     run_section operate/rolling-upgrade Steps
     eventually has_upgraded 3
@@ -50,8 +50,12 @@ hashes_agree() {
 
 # assert_restores DIRECTORY POINT STATE: one member that is restored from this backup has the keys in the file STATE.
 assert_restores() {
-    rm -rf restored.orrery
     orrery backup restore --backup "file://$PWD/$1" --backup-key-file backup.key --to "$2" --data-dir restored.orrery
+    assert_restored "$3"
+}
+
+# assert_restored STATE [REVISION]: starts a member in restored.orrery, compares its keys with this file, and deletes it.
+assert_restored() {
     orrery --data-dir restored.orrery --listen-client-urls http://127.0.0.9:2379 --advertise-client-urls http://127.0.0.9:2379 \
         --listen-peer-urls http://127.0.0.9:2380 &>>restored.log &
     local server=$!
@@ -59,10 +63,11 @@ assert_restores() {
         unset ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY
         export ETCDCTL_ENDPOINTS=127.0.0.9:2379
         eventually etcdctl get any
-        all_keys | diff "$3" -
+        all_keys "${2:-}" | diff "$1" -
     )
     kill "$server"
     wait "$server"
+    rm -r restored.orrery
 }
 
 # The upgrade of a cluster with a backup. The new build restores both what the release left, and what it has added to that.

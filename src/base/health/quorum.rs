@@ -124,17 +124,26 @@ fn layout(cluster: &Cluster<'_>) -> Vec<Finding> {
             "Add a voter in another zone, and then remove one from this zone.",
         ));
     }
+    findings.extend(releases(cluster));
+    findings
+}
+
+fn releases(cluster: &Cluster<'_>) -> Option<Finding> {
     let releases: BTreeSet<&str> =
         cluster.reporting().map(|(_, report)| &*report.release).collect();
-    if releases.len() > 1 {
-        let message =
-            format!("The members run different releases: {}.", Vec::from_iter(releases).join(", "));
-        findings.push(Finding::new(
-            Note,
-            Code::ReleasesDiffer,
-            message,
-            "Finish the rolling upgrade.",
-        ));
+    if releases.len() < 2 {
+        return None;
     }
-    findings
+    let message =
+        format!("The members run different releases: {}.", Vec::from_iter(releases).join(", "));
+    let statuses = || cluster.reporting().filter_map(|(_, report)| report.care.as_ref());
+    let in_use = statuses().map(|status| status.noted_format).max().unwrap_or_default();
+    let outdated = Vec::from_iter(statuses().filter(|s| s.format < in_use).map(|s| &*s.name));
+    let fix = match outdated.join(", ").as_str() {
+        "" => "Finish the rolling upgrade.".to_owned(),
+        names => {
+            format!("Upgrade {names}: peers refuse a release without command format {in_use}.")
+        }
+    };
+    Some(Finding::new(Note, Code::ReleasesDiffer, message, &fix))
 }

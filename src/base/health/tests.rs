@@ -86,6 +86,23 @@ fn notes_do_not_affect_the_verdict() {
 }
 
 #[test]
+fn names_a_member_whose_release_lacks_the_format_in_use() {
+    let fix = |noted_format| {
+        let mut observation = healthy();
+        for report in &mut observation.reports {
+            let (release, format) = if report.id == 3 { ("0.2.0", 8) } else { ("0.3.0", 10) };
+            let care = report.care.as_mut().unwrap();
+            (care.format, care.noted_format) = (format, format.min(noted_format));
+            report.release = release.into();
+        }
+        let mut findings = observation.assess().findings.into_iter();
+        findings.find(|finding| finding.code == Code::ReleasesDiffer).unwrap().fix
+    };
+    assert_eq!(fix(8), "Finish the rolling upgrade.");
+    assert_eq!(fix(9), "Upgrade c: peers refuse a release without command format 9.");
+}
+
+#[test]
 fn names_unreachable_members_and_the_failed_step() {
     let refused = "c: not running (connection refused). Start the process. If it is gone for good: \
                    `orrery members set a,b,e,d`";
