@@ -155,9 +155,8 @@ impl Arguments {
             if self.fallback.allow_earlier && matches!(self.to, Some(PointInTime::Time(..))) {
                 to += " --allow-earlier";
             }
-            if *bump != REVISION_BUMP.cast_unsigned() {
-                to += &format!(" --bump-revision {bump}");
-            }
+            // Both defaults change as soon as the restored cluster has begun its own backup.
+            to += &format!(" --bump-revision {bump} --cluster {}", plan.timeline().cluster);
             text += &format!("Restore the other members with --to {to}.\n");
         }
         text + KUBERNETES_ADVICE
