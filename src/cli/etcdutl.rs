@@ -8,12 +8,16 @@ use super::snapshot::{self, Offline, Output};
 use api::grpc::version;
 use base::{
     data_dir::DataDir,
+    telemetry,
     tool::{
         Invocation,
         failure::{self, Exit, Failure, failed},
         parse,
     },
 };
+
+const NOT_FOR_ETCD: &str = "this etcdutl is Orrery's, and has created a data directory for \
+    Orrery. etcd would start with an empty store there; for etcd, use etcd's own etcdutl";
 
 /// etcdutl-compatible commands for data directories and snapshot files.
 #[derive(Debug, Parser)]
@@ -81,6 +85,11 @@ pub fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
 fn execute(args: Arguments) -> Result<String, Failure> {
     let Arguments { output, command, timeout: _ } = args;
     match command {
+        Command::Snapshot(offline @ Offline::Restore(_)) => {
+            // The name suggests etcd's tool, and etcd ignores files that it does not know.
+            let warn = |_: &String| eprintln!("{}\twarn\t{NOT_FOR_ETCD}", telemetry::now());
+            offline.run(&output).inspect(warn)
+        }
         Command::Snapshot(offline) => offline.run(&output),
         Command::Hashkv { files, rev } => match files.as_slice() {
             [file] => snapshot::hash_kv(file, rev, &output),

@@ -137,11 +137,21 @@ func TestRestoredClusterGrows(t *testing.T) {
 	expectSameStore(t, h, connectTo(t, fourth), connectTo(t, first.Members[0]))
 }
 
+// etcd would start with an empty store in a directory that Orrery has restored.
+func expectRestoreWarns(t *testing.T, byName, file string) {
+	t.Helper()
+	output := run(t, byName, "snapshot", "restore", file, "--data-dir", filepath.Join(t.TempDir(), "restored"))
+	if !strings.Contains(output, "for etcd, use etcd's own etcdutl") {
+		t.Errorf("no warning in %q", output)
+	}
+}
+
 // Called by its name, ours answers as etcdutl does, on the same file.
 func expectSameAnswers(t *testing.T, file string) {
 	t.Helper()
 	byName := filepath.Join(t.TempDir(), "etcdutl")
 	check(t, os.Symlink(orrery(t), byName))
+	expectRestoreWarns(t, byName, file)
 	saved, copied := must(os.ReadFile(file)), filepath.Join(t.TempDir(), "copy.db")
 	file = copied
 	for _, command := range [][]string{

@@ -102,7 +102,7 @@ pub(super) fn save_claim(dir: &Path, claim: Claim) -> anyhow::Result<()> {
 
 /// Returns a shell command that builds an etcd data directory for this member, next to the current
 /// one and including all writes since adoption. etcd's term restarts there, so a distinct cluster
-/// token gives the cluster a new ID.
+/// token gives the cluster a new ID. The command fails if `etcdutl` is a link to Orrery.
 pub(super) fn rollback_command(config: &Config, membership: &Membership) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
@@ -122,13 +122,13 @@ pub(super) fn rollback_command(config: &Config, membership: &Membership) -> Stri
     };
     format!(
         "{downgrade}{etcdctl} snapshot save {file} && etcdutl snapshot restore {file} \
-         --data-dir={} --name={} --initial-cluster={} --initial-advertise-peer-urls={} \
-         --initial-cluster-token=after-{}",
-        sibling("-etcd"),
+         --data-dir={restored} --name={} --initial-cluster={} --initial-advertise-peer-urls={} \
+         --initial-cluster-token=after-{} && test -d {restored}/member",
         quoted(&own.name),
         quoted(&urls.collect::<Vec<_>>().join(",")),
         quoted(&own.peer_ur_ls.join(",")),
         membership.identity.cluster,
         file = sibling(".db"),
+        restored = sibling("-etcd"),
     )
 }
