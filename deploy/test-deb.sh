@@ -32,7 +32,7 @@ chroot "$root" dpkg --install /orrery.deb
 chroot "$root" sh -euc '
     getent passwd orrery
     test -f /usr/lib/systemd/system/orrery.service -a -f /etc/default/orrery
-    ! test -e /etc/systemd/system/multi-user.target.wants/orrery.service
+    test ! -e /etc/systemd/system/multi-user.target.wants/orrery.service
     test -z "$(dpkg --verify orrery)"
     install --directory --owner=orrery --mode=0700 /var/lib/orrery
     cd /var/lib/orrery
@@ -46,5 +46,18 @@ chroot "$root" sh -euc '
     dpkg --purge orrery
     test -f default.orrery/orrery.json
     ! test -e /etc/default/orrery -o -e /usr/bin/orrery
+'
+
+# Up to 0.2.0 the settings were a conffile. An upgrade must keep them, and ask nothing.
+mkdir -p "$work"/old/{DEBIAN,etc/default}
+printf '%s\n' 'Package: orrery' 'Version: 0.2.0-1' 'Architecture: all' 'Maintainer: none' 'Description: none' >"$work/old/DEBIAN/control"
+echo /etc/default/orrery >"$work/old/DEBIAN/conffiles"
+echo '# The example of that release' >"$work/old/etc/default/orrery"
+dpkg-deb --build "$work/old" "$root/old.deb"
+chroot "$root" sh -euc '
+    dpkg --install /old.deb
+    echo ETCD_NAME=edited >>/etc/default/orrery
+    dpkg --install /orrery.deb </dev/null
+    grep -x ETCD_NAME=edited /etc/default/orrery
 '
 echo "package: installed, served, and taken away; the data has stayed"

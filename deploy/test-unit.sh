@@ -23,8 +23,10 @@ cat >"$root/usr/local/bin/look" <<'EOF'
 set -eux
 trap '[ -f /passed ] || journalctl --no-pager --unit=orrery' EXIT
 main() { systemctl show --property=MainPID --value orrery; }
+# `set -e` ignores a command that is negated with `!`.
+fails() { ! "$@"; }
 dpkg --install /orrery.deb
-! systemctl is-active orrery
+fails systemctl is-active orrery
 echo 'ETCD_LOG_LEVEL=warn' >>/etc/default/orrery
 # Comes back when the member serves: it says so itself.
 systemctl enable --now orrery
@@ -41,15 +43,20 @@ for _ in $(seq 200); do
 done
 test "$(etcdctl get unit --print-value-only)" = kept
 
+# An upgrade restarts the member.
+before=$(main)
+dpkg --install /orrery.deb
+test "$(main)" != "$before"
+
 systemctl restart orrery
 test "$(etcdctl get unit --print-value-only)" = kept
 systemctl stop orrery
 test "$(systemctl show --property=Result --value orrery)" = success
 # What was asked for in its settings is what it does: no line of information.
-! journalctl --unit=orrery --output=cat | grep '"level":"info"'
+journalctl --unit=orrery --output=cat | fails grep '"level":"info"'
 
 echo 'ETCD_HEARTBEAT_INTERVAL=nonsense' >>/etc/default/orrery
-! timeout 20 systemctl start orrery
+fails timeout 20 systemctl start orrery
 journalctl --unit=orrery --output=cat | grep nonsense
 dpkg --purge orrery
 test -d /var/lib/orrery/data

@@ -90,7 +90,9 @@ GOARCH=$arch deploy/release/etcdctl.sh "$work/$name/bin/etcdctl"
 programs=("$work/$name/bin/"{orrery,etcdctl})
 ln -s orrery "$work/$name/bin/etcdutl"
 cp -r "$(dirname "$binary")/share" "$work/$name"
-install -m 644 LICENSE README.md CHANGELOG.md deploy/systemd/orrery.service "$work/$name"
+git archive HEAD LICENSE ./*.md docs | tar --extract --directory "$work/$name"
+# systemd then searches /usr/local/bin and /usr/bin.
+sed 's|^ExecStart=/usr/bin/|ExecStart=|' deploy/systemd/orrery.service >"$work/$name/orrery.service"
 archive "$work" --mode=u=rwX,go=rX "$name" | compress >"$work/out/$name.tar.gz"
 
 # kubeadm runs REPOSITORY/etcd:TAG, and compares the tag with etcd's version.

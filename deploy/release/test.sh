@@ -54,6 +54,7 @@ check_files() {
 }
 
 check_tarball() {
+    ls "$work"/tarball/{CHANGELOG.md,docs/operate/rolling-upgrade.md}
     deploy/debian-root.sh "$work/tarball-root" adduser
     cp -r "$work/tarball"/{bin,share} "$work/tarball-root/usr/local"
     serves "$work/tarball-root" 65534:65534 /usr/local/bin/orrery /usr/local/bin/etcdctl
@@ -72,7 +73,7 @@ check_package() {
         dpkg-deb --extract "$root/orrery.deb" "$root"
         user=65534:65534
     fi
-    ls "$root"/usr/share/{man/man1/orrery-status.1.gz,bash-completion/completions/orrery}
+    ls "$root"/usr/share/{man/man1/orrery-status.1.gz,bash-completion/completions/orrery,doc/orrery/docs/operate/rolling-upgrade.md}
     serves "$root" $user /usr/bin/orrery /usr/local/bin/etcdctl
 }
 

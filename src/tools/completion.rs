@@ -46,6 +46,8 @@ impl Arguments {
         if let Some(shell) = self.shell {
             clap_complete::generate(shell, &mut root, "orrery", &mut script);
         } else if let Some(dir) = self.man {
+            let version = env!("CARGO_PKG_VERSION");
+            let root = root.version(version).propagate_version(true).disable_version_flag(true);
             let written =
                 std::fs::create_dir_all(&dir).and_then(|()| clap_mangen::generate_to(root, &dir));
             written.map_err(|error| failed(format!("--man {}: {error}", dir.display())))?;

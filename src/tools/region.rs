@@ -61,6 +61,7 @@ enum AnyCommand {
     Policy(Command),
     /// Recover from a permanent loss of quorum by making a surviving member a new single-member
     /// cluster. Without --accept-data-loss, only reports the survivors and their log positions.
+    #[command(override_usage = "orrery recover [OPTIONS]")]
     ForceRecover(ForceRecover),
 }
 

@@ -70,6 +70,7 @@ multiCluster:
   serviceAnnotations: {}
 
 persistence:
+  # Enough while the store is under 1 GiB. To fill the quota, provide five times the quota plus 10 GiB; see "Sizing" in the manual.
   # To raise it later, see "Expand the volumes" in the manual.
   size: 8Gi
   # Defaults to the cluster's default class.
@@ -112,7 +113,7 @@ restoreFrom:
 
 # Such as 1h. Empty leaves compaction to the clients, as Kubernetes expects.
 autoCompactionRetention: 1h
-# Space quota in bytes. The volume should be three times as large. `orrery capacity set` overrides it.
+# Space quota in bytes. `orrery capacity set` overrides it.
 quotaBackendBytes: 2147483648
 # Serves the read-only web UI at /ui on the client port.
 ui: true

@@ -187,7 +187,8 @@ metrics! {
         applied: Gauge, "etcd_server_proposals_applied_total",
             "Index of the last applied Raft entry";
         quota_bytes: Gauge, "etcd_server_quota_backend_bytes", "Storage quota of the backend";
-        size_bytes: Gauge, "etcd_mvcc_db_total_size_in_bytes", "Size of the backend on disk";
+        size_bytes: Gauge, "etcd_mvcc_db_total_size_in_bytes",
+            "Size of the backend before compression, including data that is not yet reclaimed";
         used_bytes: Gauge, "etcd_mvcc_db_total_size_in_use_in_bytes",
             "Size of the live data in the backend";
         revision: Gauge, "etcd_debugging_mvcc_current_revision", "Current revision of the store";
