@@ -188,7 +188,7 @@ check: setup deny ## check formatting, lints, rustdoc, module layers, licences a
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --document-private-items
 	cargo test --quiet --workspace --test tidy
 
-docs: setup ## regenerate the reference pages for flags, commands and metrics, and the benchmark plots
+docs: setup ## regenerate the reference pages for flags, commands and metrics, and the benchmark tables and plots
 	ORRERY_UPDATE_DOCS=1 cargo test --workspace --test processes reference::
 
 # Checks the licences, sources and security advisories of dependencies.

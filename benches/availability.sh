@@ -2,17 +2,15 @@
 # Availability benchmarks: `make bench SUITE=availability`. Run on an idle machine.
 # Exits with status 1 if a target is missed.
 #
-#   availability.sh [ROW...]
+#   availability.sh [ROW...]     default: the rows that have no result for this commit
 #
 #   start, switch, kill, isolate, reads, members, faults, drill
 #                the scenarios of benches/regions (QUICK=1 shortens them and saves nothing)
 #   stability    leader changes on a lossy network (MINUTES=60)
-#   simulation   writes applied twice or lost in the simulation (SEEDS=5000, FROM=1; 35 minutes)
-#   jepsen       the fault test matrix for kill, pause and partition; reuses stored results
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-table=docs/reference/benchmarks/availability.md
+table=benches/results/stability.md
 . benches/rows.sh
 work=$(mktemp -d -t orrery-availability-XXXXXX)
 trap 'rm -rf "$work"' EXIT
@@ -36,31 +34,17 @@ stability() {
     row "leader changes in $minutes min of jitter, loss and load" "$changed" '<=' 0 ''
 }
 
-simulation() {
-    local seeds=${SEEDS:-5000} from=${FROM:-1} wrong=0
-    ORRERY_SIM_FROM=$from make --no-print-directory simulate SEEDS="$seeds" >&2 || wrong=1
-    row "writes applied twice or lost: seeds $from to $((from + seeds - 1))" "$wrong" '<=' 0 ''
-}
-
-jepsen() {
-    make --no-print-directory jepsen-matrix NEMESES=kill,pause,partition >&2 || true
-    local verdicts
-    verdicts=$(jq -r 'select(.scenario | test("^orrery-.*-(kill|pause|partition)")).result.verdict' benches/results/fault-tests.jsonl)
-    row "invalid fault test runs with kill, pause or partition" "$(grep -cvx valid <<<"$verdicts")" '<=' 0 "of $(wc -l <<<"$verdicts")"
-}
-
-all=(start switch kill isolate reads members faults drill)
-[ -n "${QUICK:-}" ] || all+=(stability simulation jepsen)
-[ $# -gt 0 ] || set -- "${all[@]}"
+all=(start switch kill isolate reads members faults drill stability)
 for name; do
     [[ " ${all[*]} " == *" $name "* ]] || { echo "unknown row '$name'; valid rows: ${all[*]}" >&2; exit 2; }
 done
+if [ $# = 0 ]; then
+    regions ''
+    origin=$(benches/origin.sh)
+    [ -n "${QUICK:-}" ] || grep -F "| ${origin%% | *} | " "$table" || stability
+    ! grep -q MISSED "$table" || missed=1
+fi
 for name; do
-    case $name in
-    stability) stability ;;
-    simulation) simulation ;;
-    jepsen) jepsen ;;
-    *) regions "$name" ;;
-    esac
+    if [ "$name" = stability ]; then stability; else regions "$name"; fi
 done
 exit "$missed"

@@ -15,7 +15,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-table=docs/reference/benchmarks/backup-restore.md
+table=benches/results/backup-restore.md
 . benches/rows.sh
 server=$(realpath "$1")
 rows=("${@:2}")

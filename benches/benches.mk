@@ -1,7 +1,7 @@
 # Benchmarks: `make bench SUITE=name`. ROWS=a,b selects scenarios. Uses the variables of tests/tests.mk.
 
-# Each of these updates the page of the same name in docs/reference/benchmarks/, which lists its options.
-# `make docs` then redraws its plot.
+# Each of these saves its results in benches/results/. `make docs` then updates the README, and the page of the same name in
+# docs/reference/benchmarks/, which lists the suite's options.
 PAGE_SUITES := performance availability gray-failures wan backup-restore migration rate-limits security kubernetes fault-tests
 # These only print their results.
 SMALL_SUITES := builds failover rolling-restart micro
@@ -38,7 +38,7 @@ bench-smoke: setup
 bench-availability:
 	@benches/availability.sh $(call split,$(ROWS))
 
-# The multi-region scenarios of the availability suite; by default, those without a stored result.
+# The multi-region scenarios of the availability suite; by default, those without a result for this commit.
 bench-regions: setup
 	$(REGIONS) $(if $(QUICK),--quick) $(ROWS)
 

@@ -12,9 +12,9 @@
 set -euo pipefail
 page=${PAGE:-gray-failures}
 
-# Prints the header of the page's table that has this first column.
+# Prints the header of the stored table that has this first column.
 print_columns() {
-    sed -n "/^| $1 |/s/ commit |\$//p" "docs/reference/benchmarks/$page.md"
+    sed -n "/^| $1 |/s/ commit |.*//p" "benches/results/$page.md"
 }
 
 [ $# -ge 2 ] || { echo "usage: $0 SERVER ETCD [ROW...]" >&2; exit 2; }
@@ -31,7 +31,7 @@ work=$(mktemp -d -t orrery-gray-XXXXXX)
 trap 'rm -rf "$work"' EXIT
 # With a trap, a signal takes effect only after the row has ended. Removing its directory earlier would prevent the thaw.
 trap 'exit 130' HUP INT TERM
-table=docs/reference/benchmarks/$page.md
+table=benches/results/$page.md
 if [ -n "${QUICK:-}${MINUTES:-}${ROUNDS:-}" ]; then
     table=$work/discarded.md
     export COMMIT=none
@@ -47,8 +47,9 @@ for name in "${rows[@]}"; do
 done
 print_columns fault
 if [ ${#rows[@]} = 0 ]; then
+    origin=$(benches/origin.sh)
     for name in "${all[@]}"; do
-        if stored=$(grep "^| ${name}[ :].*| ${COMMIT:-$(git rev-parse --short HEAD)} |\$" "$table"); then
+        if stored=$(grep "^| ${name}[ :].*| ${origin%% | *} | " "$table"); then
             echo "$stored"
             [[ $stored != *MISSED* ]] || missed=1
         else

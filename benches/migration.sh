@@ -12,7 +12,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-table=docs/reference/benchmarks/migration.md
+table=benches/results/migration.md
 . benches/rows.sh
 server=$(realpath "$1") etcd=$(realpath "$2")
 rows=("${@:3}")

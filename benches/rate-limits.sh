@@ -7,15 +7,15 @@
 #   tenants     three tenants and an admin, and a budget that changes (13 minutes)
 #   api-server  a real control plane as the noisy tenant (3 minutes)
 #   prices      CPU time for a request unit in random requests (2 minutes; SEED=1)
-#   cost        puts and gets without rate limits, relative to the binary in BASELINE (5 minutes)
+#   cost        puts and gets without rate limits, relative to the binary in BASELINE (5 minutes; only if named)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-table=docs/reference/benchmarks/rate-limits.md
+table=benches/results/rate-limits.md
 . benches/rows.sh
 server=$(realpath "$1") etcd=$(realpath "$2")
 rows=("${@:3}")
-[ ${#rows[@]} -gt 0 ] || rows=(tenants api-server prices cost)
+[ ${#rows[@]} -gt 0 ] || rows=(tenants api-server prices)
 
 cost() {
     local before

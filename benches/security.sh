@@ -2,18 +2,18 @@
 # The CPU time of auditing and encryption: `make bench SUITE=security`. Run on an idle machine.
 # Exits with status 1 if a target is missed.
 #
-#   security.sh SERVER [ROW...]     ROW: audit, audit-log, encryption, cold-get or neither; default: all
+#   security.sh SERVER [ROW...]     default: audit, audit-log, encryption and cold-get
 #
-# `neither` compares with the binary in BASELINE.
+# The row `neither` compares puts without both features with the binary in BASELINE.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-export table=docs/reference/benchmarks/security.md
+export table=benches/results/security.md
 # shellcheck source=/dev/null
 . benches/rows.sh
 server=$(realpath "$1")
 rows=("${@:2}")
-[ ${#rows[@]} -gt 0 ] || rows=(audit audit-log encryption cold-get neither)
+[ ${#rows[@]} -gt 0 ] || rows=(audit audit-log encryption cold-get)
 
 for name in "${rows[@]}"; do
     before=

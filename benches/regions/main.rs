@@ -1,6 +1,6 @@
 //! Measures the multi-region objectives on an `orrery up` cluster.
 //!
-//! Runs the named scenarios, or those without a saved result. Results are saved in
+//! Runs the named scenarios, or those without a result for this commit. Results are saved in
 //! `benches/results/`, from which the result tables are generated.
 
 #![expect(clippy::print_stdout, reason = "prints result tables")]
@@ -26,7 +26,7 @@ use crate::results::{Line, Measurement};
 
 #[derive(Parser)]
 struct Args {
-    /// Scenarios to run [default: those without a saved result]
+    /// Scenarios to run [default: those without a result for this commit]
     #[arg(value_enum, value_delimiter = ',')]
     rows: Vec<Scenario>,
     /// Run shortened scenarios without saving results
@@ -152,7 +152,8 @@ async fn run(args: Args) -> anyhow::Result<()> {
 }
 
 async fn measure(scenarios: &[Scenario], config: &Config) -> anyhow::Result<()> {
-    let saved = results::saved()?;
+    let mut saved = results::saved()?;
+    saved.retain(|record| record.commit == testkit::tool::commit());
     let filter = |scenario: &Scenario| match scenarios {
         [] => config.is_quick || saved.iter().all(|r| r.scenario != scenario.name()),
         scenarios => scenarios.contains(scenario),

@@ -46,18 +46,18 @@ fn strong(report: &Report) -> anyhow::Result<Vec<Line>> {
             let times = report.run.round_trips_ms[i].iter().enumerate();
             times.filter(move |(other, _)| *other != i).map(|(_, time)| *time)
         };
-        let (objective, round_trip) = match i {
-            0 => {
-                let nearest = others(0).fold(f64::INFINITY, f64::min);
-                ("leader region (RTT to the nearest quorum", nearest)
-            }
-            _ => ("follower region (RTT to the leader", report.run.round_trips_ms[i][0]),
+        let (peer, round_trip) = match i {
+            0 => ("its nearest follower", others(0).fold(f64::INFINITY, f64::min)),
+            _ => ("the leader", report.run.round_trips_ms[i][0]),
         };
         let row = report.row(Some(&region.name), Op::Read(Level::Strong));
         let (p50, p99) = row.and_then(|row| row.p50.zip(row.p99)).context("no strong reads")?;
         let max = round_trip + ALLOWANCE_MS;
         lines.push(Line {
-            objective: format!("strong read in {}, {objective} + 2 ms): p50 / p99", region.name),
+            objective: format!(
+                "strong read in {}, {round_trip:.0} ms from {peer}: p50 / p99",
+                region.name
+            ),
             target: format!("p50 ≤ {max:.0} ms"),
             measured: format!("{} / {}", milliseconds(p50), milliseconds(p99)),
             is_met: p50 as f64 / 1e6 <= max,

@@ -1,7 +1,5 @@
 //! Prints and saves each scenario's results, and generates the result tables from the saved files.
 
-use std::collections::BTreeSet;
-
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use testkit::results::{self, Record};
@@ -55,23 +53,14 @@ pub(crate) fn save(result: &Measurement) -> anyhow::Result<()> {
 /// Regenerates the page's table from the saved results.
 pub(crate) fn write_page() -> anyhow::Result<()> {
     let saved = saved()?;
-    let rows = saved.iter().flat_map(|r| r.result.iter().map(|line| cells(line, &r.commit)));
-    let table = results::table(["", "target", "measured", "", "etcd", "commit"], rows);
-    results::update_page(PAGE.as_ref(), &[("regions", &format!("{}\n\n{table}", machines(&saved)))])
-}
-
-fn machines(results: &[Measurement]) -> String {
-    let machines: BTreeSet<&str> = results.iter().map(|r| r.machine.as_str()).collect();
-    match Vec::from_iter(machines).as_slice() {
-        [] => "Nothing has been measured yet.".to_owned(),
-        machines => format!("Measured on {}.", machines.join("; ")),
-    }
-}
-
-fn cells(line: &Line, commit: &str) -> [String; 6] {
-    let Line { objective, target, measured, is_met, etcd } = line.clone();
-    let verdict = if is_met { "met" } else { "**missed**" };
-    [objective, target, measured, verdict.to_owned(), etcd.unwrap_or_default(), commit.to_owned()]
+    let cells = |line: &Line| {
+        let Line { objective, measured, etcd, .. } = line.clone();
+        [objective, measured, etcd.unwrap_or_default()]
+    };
+    let rows = saved.iter().flat_map(|record| &record.result).map(cells);
+    let table = results::table(["measurement", "Orrery", "etcd"], rows);
+    let origins = results::origins(&saved);
+    results::update_page(PAGE.as_ref(), &[("regions", &format!("{origins}\n\n{table}"))])
 }
 
 pub(crate) fn seconds(seconds: f64) -> String {

@@ -8,6 +8,7 @@ mod kernel_events;
 mod keys;
 mod load;
 mod measurement;
+mod page;
 mod results;
 mod rows;
 mod testbed;
@@ -41,7 +42,7 @@ const MAX_STEAL: f64 = 0.1;
 /// Benchmark Orrery against a baseline server.
 #[derive(Parser)]
 struct Args {
-    /// Scenarios to run [default: all up to --length]
+    /// Scenarios to run [default: all up to --length, except those that --keep has saved]
     #[arg(value_delimiter = ',', value_parser = rows::names())]
     rows: Vec<String>,
     /// Longest class of scenarios to run if none are named
@@ -80,15 +81,18 @@ struct Args {
 async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     if args.tables {
-        return results::write_page().map(|()| ExitCode::SUCCESS);
+        return page::write(&results::saved()?).map(|()| ExitCode::SUCCESS);
     }
     let _lock = machine::exclusive();
     let (machine, cores) = (machine::description(), Cores::detect()?);
+    let mut done =
+        if args.keep.is_some() && args.rows.is_empty() { results::saved()? } else { vec![] };
+    done.retain(|record| Some(&record.commit) == args.keep.as_ref());
     let is_selected = |case: &&Scenario| match args.rows.as_slice() {
-        [] => case.length <= args.length,
+        [] => case.length <= args.length && done.iter().all(|record| record.scenario != case.name),
         names => names.iter().any(|name| name == case.name),
     };
-    let mut is_missed = false;
+    let mut is_missed = done.iter().flat_map(|record| &record.result).any(Series::is_missed);
     println!("{machine}; baseline {}", args.other.display());
     for case in SCENARIOS.iter().filter(is_selected) {
         println!("\n{}: {}", case.name, case.title);
@@ -101,7 +105,7 @@ async fn main() -> anyhow::Result<ExitCode> {
             machine = format!("{machine}, **{percent:.0} % CPU steal**");
             println!("Noisy host: {machine}");
         }
-        is_missed |= lines.iter().any(|line| line.is_met() == Some(false));
+        is_missed |= lines.iter().any(Series::is_missed);
         if let Some(commit) = args.keep.clone() {
             results::save(&Record {
                 scenario: case.name.to_owned(),

@@ -97,6 +97,10 @@ impl Series {
             Target::RatioAtMost(max) => ratio.is_some_and(|ratio| ratio <= max),
         })
     }
+
+    pub(crate) fn is_missed(&self) -> bool {
+        self.is_met() == Some(false)
+    }
 }
 
 /// Returns the median, or `None` if `values` is empty.

@@ -1,10 +1,9 @@
-//! Formats result tables, saves each scenario's rounds as JSON, and generates the results page.
-
-use std::fmt::Write as _;
+//! Formats a scenario's results for the terminal, and saves its rounds as JSON.
 
 use crate::{
     measurement::{Series, Target, try_median},
-    rows::{SCENARIOS, Scenario},
+    page,
+    rows::SCENARIOS,
 };
 use testkit::{
     results::{self, Record},
@@ -13,7 +12,6 @@ use testkit::{
 
 /// Relative to the repository root.
 const RESULTS: &str = "benches/results/performance.jsonl";
-const PAGE: &str = "docs/reference/benchmarks/performance.md";
 
 /// Renders a Markdown table with aligned columns.
 pub(crate) fn table(lines: &[Series]) -> String {
@@ -48,33 +46,12 @@ fn cells(line: &Series) -> [String; 7] {
 /// Saves a scenario's results and regenerates the page.
 pub(crate) fn save(record: &Record<Vec<Series>>) -> anyhow::Result<()> {
     results::save(RESULTS.as_ref(), record)?;
-    write_page()
+    page::write(&saved()?)
 }
 
-/// Generates the page from the saved results.
-pub(crate) fn write_page() -> anyhow::Result<()> {
-    let records = results::read::<Vec<Series>>(RESULTS.as_ref())?;
-    let mut page = String::new();
-    let mut missing = Vec::new();
-    for case in SCENARIOS {
-        let Some(record) = records.iter().find(|record| record.scenario == case.name) else {
-            missing.push(case);
-            continue;
-        };
-        let Record { machine, commit, result: lines, .. } = record;
-        let (Scenario { name, title, .. }, table) =
-            (case, table(lines).replacen("other", "etcd ", 1));
-        let rounds = match lines.first().map_or(0, |line| line.ours.len()) {
-            1 => "One round".to_owned(),
-            rounds => format!("{rounds} rounds"),
-        };
-        write!(page, "\n## {name}\n\n{title}. {rounds} at {commit}, on {machine}.\n\n{table}")?;
-    }
-    if !missing.is_empty() {
-        page.push_str("\n## Not measured\n\n");
-    }
-    for Scenario { name, title, .. } in missing {
-        writeln!(page, "- `{name}`: {title}.")?;
-    }
-    results::update_page(PAGE.as_ref(), &[("scenarios", &page)])
+/// Returns the saved results, in the order of the scenarios.
+pub(crate) fn saved() -> anyhow::Result<Vec<Record<Vec<Series>>>> {
+    let mut saved: Vec<Record<_>> = results::read(RESULTS.as_ref())?;
+    saved.sort_by_key(|record| SCENARIOS.iter().position(|case| case.name == record.scenario));
+    Ok(saved)
 }

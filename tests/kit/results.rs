@@ -1,9 +1,9 @@
 //! Stored benchmark results, and the tables that are generated from them.
 //!
-//! Each suite has one file in `benches/results/`, with one [`Record`] per line as JSON. Deleting a
-//! line marks its scenario as not measured.
+//! Each suite that is written in Rust has one file in `benches/results/`, with one [`Record`] per
+//! line as JSON. Deleting a line marks its scenario as not measured.
 
-use std::{fmt::Write as _, fs, io, path::Path};
+use std::{cmp::Reverse, collections::BTreeMap, fmt::Write as _, fs, io, path::Path};
 
 use anyhow::{Context, Result};
 use serde::{
@@ -55,6 +55,14 @@ pub fn save<T: Serialize>(file: &Path, record: &Record<T>) -> Result<()> {
 /// # Errors
 /// Fails if an existing page lacks a section's markers, or cannot be read or written.
 pub fn update_page(page: &Path, sections: &[(&str, &str)]) -> Result<()> {
+    Ok(fs::write(page, updated_page(page, sections)?)?)
+}
+
+/// Returns the text that [`update_page`] would write.
+///
+/// # Errors
+/// Fails if an existing page lacks a section's markers, or cannot be read.
+pub fn updated_page(page: &Path, sections: &[(&str, &str)]) -> Result<String> {
     let begin = |name| format!("<!-- begin generated: {name} -->\n");
     let mut text = read_text(page)?;
     if text.is_empty() {
@@ -66,16 +74,43 @@ pub fn update_page(page: &Path, sections: &[(&str, &str)]) -> Result<()> {
         let (_, after) = rest.split_once(END).with_context(missing)?;
         text = format!("{before}{}\n{}\n\n{END}{after}", begin(name), section.trim());
     }
-    Ok(fs::write(page, text)?)
+    Ok(text)
+}
+
+/// Says at which commit and on which machine most records were measured, and lists the others.
+pub fn origins<T>(records: &[Record<T>]) -> String {
+    let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for Record { scenario, commit, machine, .. } in records {
+        let commit = if commit.is_empty() { "an unrecorded commit" } else { commit };
+        let names = groups.entry(format!("at {commit}, on {machine}")).or_default();
+        names.push(format!("`{scenario}`"));
+    }
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(_, names)| Reverse(names.len()));
+    match groups.as_slice() {
+        [] => "Nothing has been measured yet.".to_owned(),
+        [(origin, _)] => format!("Measured {origin}."),
+        [(origin, _), others @ ..] => {
+            let mut text = format!("Measured {origin}, except:\n");
+            for (origin, names) in others {
+                let _ = write!(text, "\n- {}: {origin}.", names.join(", "));
+            }
+            text
+        }
+    }
 }
 
 /// Renders a Markdown table. Columns are aligned, since it is also printed to terminals.
-pub fn table<const N: usize>(
-    head: [&str; N],
-    rows: impl IntoIterator<Item = [String; N]>,
+///
+/// # Panics
+/// If the head and the rows differ in length.
+pub fn table<'a>(
+    head: impl AsRef<[&'a str]>,
+    rows: impl IntoIterator<Item = impl Into<Vec<String>>>,
 ) -> String {
-    let top = [head, ["---"; N]].map(|row| row.map(str::to_owned));
-    let rows: Vec<_> = top.into_iter().chain(rows).collect();
+    let head = head.as_ref();
+    let top = [head, &vec!["---"; head.len()]].map(|row| row.iter().map(|&s| s.into()).collect());
+    let rows: Vec<Vec<String>> = top.into_iter().chain(rows.into_iter().map(Into::into)).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let mut text = String::new();
     for row in &rows {
@@ -110,5 +145,20 @@ mod tests {
         assert_eq!(fs::read_to_string(&page).unwrap(), text("\n| a   |\n| --- |\n| 1   |\n\n"));
 
         update_page(page.path(), &[("c", "new")]).unwrap_err();
+    }
+
+    #[test]
+    fn results_of_another_commit_or_machine_stand_apart() {
+        let record = |[scenario, commit, machine]: [&str; 3]| Record {
+            scenario: scenario.to_owned(),
+            commit: commit.to_owned(),
+            machine: machine.to_owned(),
+            result: (),
+        };
+        let records =
+            [["a", "1", "x"], ["b", "2", "x"], ["c", "2", "x"], ["d", "2", "y"]].map(record);
+        assert_eq!(origins(&records[1..3]), "Measured at 2, on x.");
+        let mixed = "Measured at 2, on x, except:\n\n- `a`: at 1, on x.\n- `d`: at 2, on y.";
+        assert_eq!(origins(&records), mixed);
     }
 }

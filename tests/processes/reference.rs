@@ -1,6 +1,8 @@
 //! Checks that the generated pages in `docs/reference/` are current. `make docs` rewrites them.
 
 mod plots;
+mod report;
+mod results;
 
 use std::{collections::BTreeSet, env, fs, os::unix::process::CommandExt, process::Command};
 

@@ -171,12 +171,18 @@ type faultOutcome struct {
 	longestGap        time.Duration
 	// recovery is the time from the end of the fault until the cluster was healthy.
 	recovery time.Duration
+	// restarts counts those of the controller manager and the scheduler, which exit when they lose their leases.
+	restarts int
+}
+
+func (s *soak) controllerRestarts() int {
+	return s.plane.Restarts("kube-controller-manager") + s.plane.Restarts("kube-scheduler")
 }
 
 // observeFault injects a fault, requires the cluster to become healthy by itself, and waits for the rest of the interval.
 func (s *soak) observeFault(ctx context.Context, name string, inject func() error) error {
 	s.say("%s", name)
-	begun := s.probes.now()
+	begun, restarts := s.probes.now(), s.controllerRestarts()
 	err := inject()
 	ended := s.probes.now()
 	if err == nil {
@@ -193,6 +199,7 @@ func (s *soak) observeFault(ctx context.Context, name string, inject func() erro
 	outcome := faultOutcome{
 		name: name, succeeded: s.probes.count(begun), failed: s.failedProbes.count(begun),
 		longestGap: s.probes.longestGap(begun, s.probes.now()), recovery: recovery,
+		restarts: s.controllerRestarts() - restarts,
 	}
 	s.outcomes = append(s.outcomes, outcome)
 	s.say("%s: %d of %d probes failed; longest write gap %s; healthy after %s", name, outcome.failed,

@@ -55,17 +55,19 @@ func faultTable(outcomes []faultOutcome) *markdown.Table {
 		byName[one.name] = append(byName[one.name], one)
 	}
 	t := &markdown.Table{}
-	t.Row("fault", "times", "probes", "failed", "longest write gap", "longest time until healthy")
+	t.Row("fault", "times", "probes", "failed", "longest write gap", "longest time until healthy", "controller restarts")
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
-		var probes, failed int
+		var probes, failed, restarts int
 		var gap, recovery time.Duration
 		for _, one := range byName[name] {
 			probes += one.succeeded + one.failed
 			failed += one.failed
+			restarts += one.restarts
 			gap = max(gap, one.longestGap)
 			recovery = max(recovery, one.recovery)
 		}
-		t.Row(name, fmt.Sprint(len(byName[name])), fmt.Sprint(probes), fmt.Sprint(failed), seconds(gap), seconds(recovery))
+		t.Row(name, fmt.Sprint(len(byName[name])), fmt.Sprint(probes), fmt.Sprint(failed), seconds(gap), seconds(recovery),
+			fmt.Sprint(restarts))
 	}
 	return t
 }

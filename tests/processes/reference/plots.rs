@@ -1,11 +1,11 @@
 //! Draws the plot of each benchmark page from the page's own tables, so that the two agree.
 
-use std::fs;
-
-use anyhow::{Context, Result};
 use orrery_plot::{Axis, Bars, Entry, Group, PALETTE, Scale, Swatch, Unit};
 
-use super::check_file;
+use super::{
+    check_file,
+    report::{Report, number, part},
+};
 
 /// A bar chart of some rows of a page.
 struct Plot {
@@ -28,7 +28,7 @@ const PLOTS: &[Plot] = &[
         title: "Median write gap",
         scale: Scale::Linear,
         unit: Unit::Latency,
-        series: &[(2, 0), (4, 0)],
+        series: &[(1, 0), (2, 0)],
         rows: &[
             ("Planned switch of the write region", "", "planned switch of the write region"),
             ("Leader killed", "", "leader killed, regional latency"),
@@ -83,13 +83,13 @@ const PLOTS: &[Plot] = &[
         title: "p99 of latency at 5,000 nodes, ms",
         scale: Scale::Linear,
         unit: Unit::Count,
-        series: &[(4, 0), (8, 0)],
+        series: &[(3, 0), (4, 0)],
         rows: &[
-            ("Lease update", "5000 nodes, latency", "lease update"),
-            ("Pod creation", "5000 nodes, latency", "pod create"),
-            ("Consistent read", "5000 nodes, latency", "consistent read"),
-            ("Page of 10,000 objects", "5000 nodes, latency", "list page"),
-            ("Watch event", "5000 nodes, latency", "watch: lease update"),
+            ("Lease update", "generated: load", "p99 of Lease updates"),
+            ("Pod creation", "generated: load", "p99 of pod creations"),
+            ("Consistent read", "generated: load", "p99 of consistent reads"),
+            ("Page of 10,000 objects", "generated: load", "p99 of pages"),
+            ("Watch event", "generated: load", "p99 of watch events"),
         ],
     },
     Plot {
@@ -110,15 +110,15 @@ const PLOTS: &[Plot] = &[
         title: "CPU time per request, all members",
         scale: Scale::Logarithmic,
         unit: Unit::Latency,
-        series: &[(1, 0), (2, 0)],
+        series: &[(3, 0), (3, 1)],
         rows: &[
-            ("100 puts/s", "## put-100\n", "CPU time"),
-            ("1,000 puts/s", "## put-1000\n", "CPU time"),
-            ("Puts of etcd's benchmark tool", "## benchmark\n", "put: CPU time"),
-            ("Puts at full load, TLS", "## put-tls\n", "CPU time"),
-            ("Updates as by kube-apiserver, TLS", "## txn-tls\n", "CPU time"),
-            ("Linearizable gets, TLS", "## get-tls\n", "linearizable: CPU time"),
-            ("List of 10,000 keys", "## list\n", "pages of 500: CPU time"),
+            ("100 puts/s", "generated: fixed-rate", "`put-100`"),
+            ("1,000 puts/s", "generated: fixed-rate", "`put-1000`"),
+            ("Puts of etcd's benchmark tool", "generated: full-load", "`benchmark`: put"),
+            ("Puts at full load, TLS", "generated: full-load", "`put-tls`"),
+            ("Updates as by kube-apiserver, TLS", "generated: full-load", "`txn-tls`"),
+            ("Linearizable gets, TLS", "generated: full-load", "`get-tls`: linearizable"),
+            ("List of 10,000 keys", "generated: lists", "`list`: pages of 500"),
         ],
     },
     Plot {
@@ -139,7 +139,7 @@ const PLOTS: &[Plot] = &[
         unit: Unit::Count,
         series: &[(1, 0)],
         rows: &[
-            ("Put with auditing", RESULTS, "put with auditing |"),
+            ("Put with auditing", RESULTS, "put with auditing  "),
             ("Put with an audit log on every member", RESULTS, "put with auditing and"),
             ("Put with encryption", RESULTS, "put with encryption"),
             ("Uncached get with encryption", RESULTS, "get that misses the cache"),
@@ -148,15 +148,15 @@ const PLOTS: &[Plot] = &[
 ];
 
 impl Plot {
-    /// Draws the plot from the text of its page. Fails if a row or a figure is missing.
-    fn draw(&self, page: &str) -> Result<String> {
-        let group = |(label, after, start): &(&str, &str, &str)| -> Result<Group> {
-            let row = find_row(page, after, start).with_context(|| format!("no row {start}"))?;
-            let values = self.series.iter().map(|(column, position)| {
-                let value = row.get(*column).and_then(|cell| figure(cell, *position));
-                value.map(Some).with_context(|| format!("no figure in column {column} of {row:?}"))
-            });
-            Ok(Group { name: (*label).to_owned(), values: values.collect::<Result<_>>()? })
+    fn draw(&self, page: &Report) -> String {
+        let group = |(label, after, start): &(&str, &str, &str)| {
+            let row = page.after(after).row(start);
+            let value =
+                |(column, position): &(usize, usize)| number(part(&row[*column], *position));
+            Group {
+                name: (*label).to_owned(),
+                values: self.series.iter().map(value).map(Some).collect(),
+            }
         };
         let is_compared = self.series.len() > 1;
         let order = if is_compared { ": Orrery above, etcd below" } else { "" };
@@ -172,46 +172,16 @@ impl Plot {
             title,
             series: names.map(entry).collect(),
             reference: is_compared.then_some(1),
-            groups: self.rows.iter().map(group).collect::<Result<_>>()?,
+            groups: self.rows.iter().map(group).collect(),
         };
-        Ok(bars.to_svg())
+        bars.to_svg()
     }
 }
 
-/// Returns the cells of the first table row behind `after` that begins with `start`.
-fn find_row<'a>(page: &'a str, after: &str, start: &str) -> Option<Vec<&'a str>> {
-    let mut rows = page.split_once(after)?.1.lines().filter_map(|line| line.strip_prefix("| "));
-    Some(rows.find(|row| row.starts_with(start))?.split('|').map(str::trim).collect())
-}
-
-/// Parses one of the figures in a cell such as `190 ms / 0.40 s of 100`. Times become seconds.
-fn figure(cell: &str, position: usize) -> Option<f64> {
-    let mut words = cell.split(" / ").nth(position)?.split(' ');
-    let number: f64 = words.next()?.replace(',', "").parse().ok()?;
-    Some(match words.next() {
-        Some("ms") => number / 1e3,
-        Some("µs") => number / 1e6,
-        _ => number,
-    })
-}
-
-#[test]
-fn figures_are_read_with_their_units() {
-    assert_eq!(figure("190 ms / 0.40 s of 100", 0), Some(0.19));
-    assert_eq!(figure("190 ms / 0.40 s of 100", 1), Some(0.4));
-    assert_eq!(figure("1,500 µs", 0), Some(0.0015));
-    assert_eq!(figure("+5.0 %", 0), Some(5.0));
-    assert_eq!(figure("met", 0), None);
-}
-
-#[test]
-fn benchmark_plots_are_current() -> Result<()> {
+/// Checks that each page shows its plot, and that the plot is current.
+pub(super) fn check_all() {
     for plot in PLOTS {
-        let page = fs::read_to_string(format!("docs/reference/benchmarks/{}.md", plot.page))?;
-        let file = format!("plots/{}.svg", plot.page);
-        assert!(page.contains(&file), "{}.md does not show {file}", plot.page);
-        let svg = plot.draw(&page).context(plot.page)?;
-        check_file(&format!("docs/reference/benchmarks/{file}"), &svg);
+        let (page, file) = (Report::page(plot.page), format!("plots/{}.svg", plot.page));
+        check_file(&format!("docs/reference/benchmarks/{file}"), &plot.draw(&page.after(&file)));
     }
-    Ok(())
 }

@@ -1,0 +1,11 @@
+#!/bin/bash
+# Prints what a benchmark result was measured on, as `COMMIT | MACHINE`. COMMIT overrides the commit of this checkout.
+# The machine is described as by `testkit::machine::description`.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+commit=${COMMIT:-$(git rev-parse --short HEAD)$(git diff --quiet HEAD -- src proto || echo ' and changes')}
+# The family is the words of the model name before the first one with a digit.
+family=$(awk -F ': ' '/^model name/ { sub(/ *[^ ]*[0-9].*/, "", $2); print $2; exit }' /proc/cpuinfo)
+gib=$(awk '/^MemTotal/ { print int(($2 + 1048575) / 1048576) }' /proc/meminfo)
+echo "$commit | $(nproc) cores of an $family, $gib GiB, Linux $(uname -r | cut -d . -f 1,2)"
