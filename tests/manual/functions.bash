@@ -104,9 +104,18 @@ member_id() {
     etcdctl member list | awk -F ', ' -v name="$1" '$3 == name { print $1 }'
 }
 
+current_revision() {
+    etcdctl get any -w json | jq .header.revision
+}
+
+# hashes_agree [FLAG...]: three members have one hash.
+hashes_agree() {
+    json_matches 'map(.HashKV.hash) | length == 3 and (unique | length == 1)' etcdctl endpoint hashkv "$@"
+}
+
 wait_for_backup() {
     local current
-    current=$(etcdctl get any -w json | jq .header.revision)
+    current=$(current_revision)
     eventually json_matches ".restorable.revision >= $current" orrery backup status
 }
 

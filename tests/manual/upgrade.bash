@@ -14,10 +14,6 @@ all_keys() {
     etcdctl get --prefix / --rev "${1:-0}" -w json | jq .kvs
 }
 
-current_revision() {
-    etcdctl get any -w json | jq .header.revision
-}
-
 # Writes to the released cluster, and sets `revision` and released.json to its state.
 write_released_data() {
     write_keys /released
@@ -40,12 +36,7 @@ upgrade_under_load() {
     eventually has_upgraded 3
     assert_no_write_lost
     all_keys "$revision" | diff released.json -
-    eventually hashes_agree "$(current_revision)"
-}
-
-# hashes_agree REVISION
-hashes_agree() {
-    json_matches 'length == 3 and (map(.HashKV.hash) | unique | length == 1)' etcdctl endpoint hashkv --rev "$1"
+    eventually hashes_agree --rev "$(current_revision)"
 }
 
 # assert_restores DIRECTORY POINT STATE: one member that is restored from this backup has the keys in the file STATE.

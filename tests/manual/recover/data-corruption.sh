@@ -12,5 +12,5 @@ corrupt_member() {
 
 assert_repaired() {
     eventually has_voters 3
-    json_matches 'map(.HashKV.hash) | length == 3 and (unique | length == 1)' etcdctl endpoint hashkv
+    hashes_agree
 }
