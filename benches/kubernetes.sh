@@ -12,17 +12,26 @@ all=(scenario load large-store replace-member connections list-and-watch control
 for name; do
     [[ " ${all[*]} " == *" $name "* ]] || { echo "unknown row '$name'; valid rows: ${all[*]}" >&2; exit 2; }
 done
+failure='**This run failed.**'
+status=0
 if [ $# = 0 ]; then
     for name in "${all[@]}"; do
-        grep -qsF "Measured at ${origin%% | *}, on " "$reports/$name.md" || set -- "$@" "$name"
+        if ! grep -qsF "Measured at ${origin%% | *}, on " "$reports/$name.md"; then
+            set -- "$@" "$name"
+        elif grep -qxF "$failure" "$reports/$name.md"; then
+            echo "$name has FAILED on this commit; see $reports/$name.md" >&2
+            status=1
+        fi
     done
 fi
 
 output=$(mktemp -t orrery-kubernetes-XXXXXX)
 trap 'rm -f "$output"' EXIT
-status=0
 for name; do
-    make --silent --no-print-directory "kubernetes-$name" | tee "$output" || status=1
+    if ! make --silent --no-print-directory "kubernetes-$name" | tee "$output"; then
+        printf '\n%s\n' "$failure" >>"$output"
+        status=1
+    fi
     # A failed run is published too, provided that it produced a table.
     if [ -z "${LOAD:-}${ARGS:-}${ETCD:-}" ] && grep -q '^|' "$output"; then
         printf 'Measured at %s.\n\n%s\n' "${origin/ | /, on }" "$(<"$output")" >"$reports/$name.md"

@@ -4,7 +4,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-commit=${COMMIT:-$(git rev-parse --short HEAD)$(git diff --quiet HEAD -- src proto || echo ' and changes')}
+# The hash of the changes keeps a suite from resuming with results from before a further edit.
+changes=$(git diff HEAD -- src proto Cargo.toml Cargo.lock)
+commit=${COMMIT:-$(git rev-parse --short HEAD)${changes:+ and changes $(git hash-object --stdin <<<"$changes" | cut -c 1-8)}}
 # The family is the words of the model name before the first one with a digit.
 family=$(awk -F ': ' '/^model name/ { sub(/ *[^ ]*[0-9].*/, "", $2); print $2; exit }' /proc/cpuinfo)
 gib=$(awk '/^MemTotal/ { print int(($2 + 1048575) / 1048576) }' /proc/meminfo)

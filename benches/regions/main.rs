@@ -153,9 +153,15 @@ async fn run(args: Args) -> anyhow::Result<()> {
 
 async fn measure(scenarios: &[Scenario], config: &Config) -> anyhow::Result<()> {
     let mut saved = results::saved()?;
-    saved.retain(|record| record.commit == testkit::tool::commit());
+    let is_resumed = scenarios.is_empty() && !config.is_quick;
+    saved.retain(|record| is_resumed && record.commit == testkit::tool::commit());
+    // availability.sh finds missed targets in the output, so it must include these.
+    for record in &saved {
+        println!("{}, measured earlier", record.scenario);
+        results::print(&record.result);
+    }
     let filter = |scenario: &Scenario| match scenarios {
-        [] => config.is_quick || saved.iter().all(|r| r.scenario != scenario.name()),
+        [] => saved.iter().all(|r| r.scenario != scenario.name()),
         scenarios => scenarios.contains(scenario),
     };
     let selected: Vec<Scenario> =

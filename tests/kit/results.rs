@@ -83,7 +83,10 @@ pub fn origins<T>(records: &[Record<T>]) -> String {
     for Record { scenario, commit, machine, .. } in records {
         let commit = if commit.is_empty() { "an unrecorded commit" } else { commit };
         let names = groups.entry(format!("at {commit}, on {machine}")).or_default();
-        names.push(format!("`{scenario}`"));
+        let name = format!("`{scenario}`");
+        if !names.contains(&name) {
+            names.push(name);
+        }
     }
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_key(|(_, names)| Reverse(names.len()));
@@ -155,8 +158,8 @@ mod tests {
             machine: machine.to_owned(),
             result: (),
         };
-        let records =
-            [["a", "1", "x"], ["b", "2", "x"], ["c", "2", "x"], ["d", "2", "y"]].map(record);
+        let (old, elsewhere) = (["a", "1", "x"], ["d", "2", "y"]);
+        let records = [old, ["b", "2", "x"], ["c", "2", "x"], elsewhere, old].map(record);
         assert_eq!(origins(&records[1..3]), "Measured at 2, on x.");
         let mixed = "Measured at 2, on x, except:\n\n- `a`: at 1, on x.\n- `d`: at 2, on y.";
         assert_eq!(origins(&records), mixed);
