@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 use base::proto::{
     command::command::Operation,
     etcdserverpb::{
-        RangeRequest, RangeResponse, ResponseHeader, TxnResponse, range_request::SortTarget,
+        RangeRequest, RangeResponse, ResponseHeader, TxnResponse,
+        range_request::{SortOrder, SortTarget},
         response_op::Response,
     },
 };
@@ -145,7 +146,13 @@ fn operation(request: &Request) -> Option<Operation> {
 fn compare(model: &KeySpace, call: &Call, server: Kind) -> Result<(), String> {
     let Outcome::Ok(resp) = &call.outcome else { return Ok(()) };
     let expected = match (&call.request, operation(&call.request)) {
-        (Request::Range(request), _) => RpcReply::Range(range(model, request, server)?),
+        (Request::Range(request), _) => {
+            let mut expected = range(model, request, server)?;
+            if let (Kind::Etcd, RpcReply::Range(actual)) = (server, resp) {
+                order_ties_like(actual, model, request, &mut expected)?;
+            }
+            RpcReply::Range(expected)
+        }
         (_, Some(operation)) => {
             let (reply, after) = model.evaluate(&operation).map_err(|err| {
                 format!("{call:?} should be rejected at {}: {err:?}", model.revision())
@@ -170,6 +177,26 @@ fn range(model: &KeySpace, request: &RangeRequest, server: Kind) -> Result<Range
         response.kvs.iter_mut().for_each(|kv| kv.lease = 0);
     }
     Ok(response)
+}
+
+/// Orders the keys of one revision in `expected` as `actual` does, if `request` sorts by revision.
+/// etcd's sort is unstable, so any order is correct, and so is any choice of them at a limit.
+fn order_ties_like(
+    actual: &RangeResponse,
+    model: &KeySpace,
+    request: &RangeRequest,
+    expected: &mut RangeResponse,
+) -> Result<(), String> {
+    if request.sort_target() != SortTarget::Mod || request.sort_order() == SortOrder::None {
+        return Ok(());
+    }
+    let mut kvs = range(model, &RangeRequest { limit: 0, ..request.clone() }, Kind::Etcd)?.kvs;
+    for ties in kvs.chunk_by_mut(|a, b| a.mod_revision == b.mod_revision) {
+        ties.sort_by_key(|kv| actual.kvs.iter().take_while(|other| other.key != kv.key).count());
+    }
+    kvs.truncate(expected.kvs.len());
+    expected.kvs = kvs;
+    Ok(())
 }
 
 fn to_response(reply: Reply) -> Result<RpcReply, String> {
@@ -222,7 +249,7 @@ fn clear_headers(operation: &mut base::proto::etcdserverpb::ResponseOp) {
 
 #[cfg(test)]
 mod tests {
-    use base::proto::etcdserverpb::PutRequest;
+    use base::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 
     use super::*;
 
@@ -239,5 +266,34 @@ mod tests {
         assert_eq!(lease(Kind::Orrery, true), 7);
         assert_eq!(lease(Kind::Etcd, true), 0);
         assert_eq!(lease(Kind::Etcd, false), 7);
+    }
+
+    #[test]
+    fn only_etcd_may_reorder_the_keys_of_one_revision() {
+        let mut model = KeySpace::new();
+        for keys in [["a"].as_slice(), &["b", "c"]] {
+            let put = |&key: &&'static str| PutRequest { key: key.into(), ..Default::default() };
+            let op = |put| RequestOp { request: Some(request_op::Request::RequestPut(put)) };
+            let success = keys.iter().map(put).map(op).collect();
+            model.apply(&Operation::Txn(TxnRequest { success, ..Default::default() })).unwrap();
+        }
+        let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+        let kvs = model.range(&all).unwrap().kvs;
+        let is_accepted = |server, order: &[usize]| {
+            let mut request = RangeRequest { limit: order.len() as i64, ..all.clone() };
+            request.set_sort_target(SortTarget::Mod);
+            request.set_sort_order(SortOrder::Descend);
+            let mut response = model.range(&request).unwrap();
+            response.kvs = order.iter().map(|&index| kvs[index].clone()).collect();
+            let (request, outcome) = (Request::Range(request), Outcome::Ok(response.into()));
+            let call = Call { process: 0, member: 0, began: 0, ended: 1, request, outcome };
+            compare(&model, &call, server).is_ok()
+        };
+        assert!(is_accepted(Kind::Orrery, &[1, 2, 0]));
+        assert!(!is_accepted(Kind::Orrery, &[2, 1, 0]));
+        assert!(is_accepted(Kind::Etcd, &[2, 1, 0]));
+        assert!(is_accepted(Kind::Etcd, &[2]));
+        assert!(!is_accepted(Kind::Etcd, &[2, 0, 1]));
+        assert!(!is_accepted(Kind::Etcd, &[2, 2]));
     }
 }
