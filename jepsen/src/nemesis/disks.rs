@@ -177,6 +177,8 @@ impl Injector {
         let (dir, backup) = (disk.join("data"), disk.join("kept"));
         fs::remove_dir_all(&dir)?;
         fs::rename(&backup, &dir)?;
+        // The member has synced the originals, not the copies, which a power loss would empty.
+        testkit::tool::run("sync", &["--file-system", &dir.display().to_string()])?;
         self.restart(&[i]).await?;
         Ok(Some("the member refused to start".to_owned()))
     }
