@@ -40,8 +40,8 @@ for name; do
 done
 if [ $# = 0 ]; then
     regions ''
-    origin=$(benches/origin.sh)
-    [ -n "${QUICK:-}" ] || grep -F "| ${origin%% | *} | " "$table" || stability
+    commit=$(benches/origin.sh commit)
+    [ -n "${QUICK:-}" ] || grep -F "| $commit | " "$table" || stability
     ! grep -q MISSED "$table" || missed=1
 fi
 for name; do

@@ -12,7 +12,7 @@ UNKNOWN_SUITE := $(filter-out $(BENCH_SUITES),$(SUITE))
 BUILD_SPEED = cargo build --quiet --workspace --bin speed --test tidy
 SPEED = server=$(SHIPPED_BIN) && peers=$$(tests/interop/build-peers.sh benchmark) && $(BUILD_SPEED) \
 	&& $(CARGO_TARGET_DIR)/debug/speed --ours $$server --other $${ETCD:-$$peers/etcd} --benchmark $$peers/benchmark
-MEASURED_COMMIT = $$(benches/origin.sh | sed 's/ | .*//')
+MEASURED_COMMIT = $$(benches/origin.sh commit)
 # Results are saved only if the run follows the documented method. ARGS=--help lists further options.
 SPEED_ROWS = $(if $(SHORT)$(ETCD)$(ARGS),,--keep "$(MEASURED_COMMIT)") $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS) $(ROWS)
 FAILOVER = server=$(SHIPPED_BIN) && ORRERY_BIN=$$server ETCD_BIN=$${ETCD:-$(PEERS)/etcd} \

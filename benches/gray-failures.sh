@@ -47,9 +47,9 @@ for name in "${rows[@]}"; do
 done
 print_columns fault
 if [ ${#rows[@]} = 0 ]; then
-    origin=$(benches/origin.sh)
+    commit=$(benches/origin.sh commit)
     for name in "${all[@]}"; do
-        if stored=$(grep "^| ${name}[ :].*| ${origin%% | *} | " "$table"); then
+        if stored=$(grep "^| ${name}[ :].*| $commit | " "$table"); then
             echo "$stored"
             [[ $stored != *MISSED* ]] || missed=1
         else

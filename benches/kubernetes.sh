@@ -15,8 +15,9 @@ done
 failure='**This run failed.**'
 status=0
 if [ $# = 0 ]; then
+    commit=$(benches/origin.sh commit)
     for name in "${all[@]}"; do
-        if ! grep -qsF "Measured at ${origin%% | *}, on " "$reports/$name.md"; then
+        if ! grep -qsF "Measured at $commit, on " "$reports/$name.md"; then
             set -- "$@" "$name"
         elif grep -qxF "$failure" "$reports/$name.md"; then
             echo "$name has FAILED on this commit; see $reports/$name.md" >&2

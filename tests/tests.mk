@@ -192,8 +192,8 @@ jepsen-smoke: jepsen-build
 
 # Runs the matrix cells that have no stored result (root; CELLS=5, NEMESES=kill,pause, JOBS=3).
 jepsen-matrix: jepsen-build
-	ETCD=$${ETCD:-$(PEERS)/etcd} $(JEPSEN) matrix $(if $(CELLS),--cells $(CELLS)) $(if $(NEMESES),--nemeses $(NEMESES)) \
-		$(if $(JOBS),--jobs $(JOBS))
+	COMMIT="$$(benches/origin.sh commit)" ETCD=$${ETCD:-$(PEERS)/etcd} $(JEPSEN) matrix $(if $(CELLS),--cells $(CELLS)) \
+		$(if $(NEMESES),--nemeses $(NEMESES)) $(if $(JOBS),--jobs $(JOBS))
 
 # Soak test with all faults (root; HOURS=1).
 jepsen-soak: jepsen-build

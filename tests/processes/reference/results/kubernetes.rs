@@ -127,9 +127,14 @@ fn load(report: &Report) -> String {
     });
     let rows = small.iter().zip(&large).map(|(small, large)| [small, &large[1..]].concat());
     let sizes = table(["", "1,000 nodes: Orrery", "etcd", "5,000 nodes: Orrery", "etcd"], rows);
-    let most = |server| report.after("Most nodes").cell(server, 1);
+    let [ours, etcd] = most_nodes(report);
     let label = "Most nodes with a p99 of Lease updates under 500 ms".to_owned();
-    format!("{sizes}\n{}", table(["", "Orrery", "etcd"], [[label, most("orrery"), most("etcd")]]))
+    format!("{sizes}\n{}", table(["", "Orrery", "etcd"], [[label, ours, etcd]]))
+}
+
+/// Returns the most nodes that Orrery and etcd have sustained in the report of `load`.
+pub(super) fn most_nodes(report: &Report) -> [String; 2] {
+    ["orrery", "etcd"].map(|server| report.after("Most nodes").cell(server, 1))
 }
 
 fn list_and_watch(report: &Report) -> String {

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use serde::de::IgnoredAny;
 use testkit::results::{self, Record, origins};
 
+use super::kubernetes;
 use crate::reference::report::{Report, number, part, row_origin};
 
 /// The figures of Orrery and of etcd, and their origin.
@@ -106,9 +107,8 @@ fn failover(scenario: &str, row: &str) -> Pair {
 
 fn most_nodes() -> Pair {
     let report = Report::stored("kubernetes/load");
-    let most = |server| report.after("Most nodes").cell(server, 1);
-    let format = |server| orrery_plot::Unit::Count.format(number(&most(server)));
-    (["orrery", "etcd"].map(format), report.origin("load"))
+    let format = |count: String| orrery_plot::Unit::Count.format(number(&count));
+    (kubernetes::most_nodes(&report).map(format), report.origin("load"))
 }
 
 fn performance(section: &str, row: &str, column: usize) -> Pair {
