@@ -26,6 +26,8 @@ install_engine() {
         cat "$work/install.log"
         return 1
     }
+    # The shell remembers the path of a client that it has run before the installation.
+    hash -r
 }
 
 # Without rules for the firewall; the bridge, which building needs, is taken away at the end.
