@@ -192,7 +192,7 @@ jepsen-smoke: jepsen-build
 
 # Runs the matrix cells that have no stored result (root; CELLS=5, NEMESES=kill,pause, JOBS=3).
 jepsen-matrix: jepsen-build
-	COMMIT="$$(benches/origin.sh commit)" ETCD=$${ETCD:-$(PEERS)/etcd} $(JEPSEN) matrix $(if $(CELLS),--cells $(CELLS)) \
+	COMMIT="$(MEASURED_COMMIT)" ETCD=$${ETCD:-$(PEERS)/etcd} $(JEPSEN) matrix $(if $(CELLS),--cells $(CELLS)) \
 		$(if $(NEMESES),--nemeses $(NEMESES)) $(if $(JOBS),--jobs $(JOBS))
 
 # Soak test with all faults (root; HOURS=1).
