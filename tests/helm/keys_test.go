@@ -37,7 +37,8 @@ func (r *release) setMasterKeys(keys string) {
 
 func TestReleasedChartIsUpgradedAndRollbackKeepsARotatedKey(t *testing.T) {
 	r := newProduction(t, "keys")
-	r.helm("install", os.Getenv("RELEASED_CHART"), "--wait", "--set=image.tag=0.2.0-released,"+production)
+	// Without an explicit tag, the image would follow the chart's version.
+	r.helm("install", os.Getenv("RELEASED_CHART"), "--wait", "--set=image.tag=0.2.0,"+production)
 	w := r.startWriter(r.credentials("client"))
 	pods := r.pods("metadata.uid")
 	w.step("upgrade only the chart", 3, func() { r.helm("upgrade", os.Getenv("CHART"), "--wait", "--reuse-values") })

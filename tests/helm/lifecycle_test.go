@@ -47,7 +47,7 @@ func TestLifecycle(t *testing.T) {
 			id = strings.TrimPrefix(id, "containerd://")
 			run(t, "", "ctr", "--namespace=k8s.io", "tasks", "kill", "--signal=KILL", id)
 		}
-		r.kubectl("delete", "pods", memberPods)
+		r.deletePods(memberPods)
 	})
 	w.step("lose the first volume", 3, func() {
 		lost := w.memberID(0)

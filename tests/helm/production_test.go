@@ -69,7 +69,7 @@ func (w *writer) keepsKeys(description string, operation func()) {
 		w.kubectl("rollout", "status", "statefulset", name)
 	})
 	w.expectSecrets(before)
-	w.step("restart all pods", 3, func() { w.kubectl("delete", "pods", memberPods) })
+	w.step("restart all pods", 3, func() { w.deletePods(memberPods) })
 	w.awaitBackup()
 	w.exec("orrery", "backup", "verify")
 }

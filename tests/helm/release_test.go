@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -109,16 +110,33 @@ func (r *release) awaitNoPods() {
 	})
 }
 
+// deletePods deletes pods, given by name or by a selector, and waits until they are gone. kubectl's own wait can miss
+// the deletion of a pod that the StatefulSet replaces at once (kubernetes/kubernetes#135562).
+func (r *release) deletePods(pods ...string) {
+	r.t.Helper()
+	uids := []string{"get", "pods", "--no-headers", "--output=custom-columns=:metadata.uid"}
+	deleted := strings.Fields(r.kubectl(slices.Concat(uids, pods)...))
+	r.kubectl(append([]string{"delete", "pods", "--wait=false"}, pods...)...)
+	eventually(r.t, func() error {
+		for uid := range strings.FieldsSeq(r.kubectl(uids...)) {
+			if slices.Contains(deleted, uid) {
+				return fmt.Errorf("the pod with the UID %s still exists", uid)
+			}
+		}
+		return nil
+	})
+}
+
 // loseVolumes deletes the claims and pods with these ordinals. The StatefulSet replaces them.
 func (r *release) loseVolumes(ordinals ...int) {
 	r.t.Helper()
-	claims, pods := []string{"delete", "--wait=false", "pvc"}, []string{"delete", "pods"}
+	claims, pods := []string{"delete", "--wait=false", "pvc"}, []string{}
 	for _, ordinal := range ordinals {
 		claims = append(claims, fmt.Sprintf("data-%s-%d", name, ordinal))
 		pods = append(pods, fmt.Sprintf("%s-%d", name, ordinal))
 	}
 	r.kubectl(claims...)
-	r.kubectl(pods...)
+	r.deletePods(pods...)
 }
 
 // credentials reads one of the release's certificates: client, server or peer.

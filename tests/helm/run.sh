@@ -36,7 +36,8 @@ version=$("$orrery" version -w json | jq -r .version)
 export GZIP_LEVEL=1
 deploy/release/image.sh "$work/orrery" "$work/etcdctl" "localhost/orrery:"{"$version",next} >"$work/images/orrery.tar"
 deploy/release/image.sh "$previous" "$work/etcdctl" localhost/orrery:0.1.0-previous >"$work/images/previous.tar"
-deploy/release/image.sh "$released" "$work/etcdctl" localhost/orrery:0.2.0-released >"$work/images/released.tar"
+# The released chart's default tag.
+deploy/release/image.sh "$released" "$work/etcdctl" localhost/orrery:0.2.0 >"$work/images/released.tar"
 git archive --prefix=released/ $released_commit deploy/helm deploy/prometheus | tar -x -C "$work"
 export RELEASED_CHART=$work/released/deploy/helm/orrery
 cp "$tools/debian/bin/busybox" "$work/pause"
