@@ -15,7 +15,8 @@ const MIN_MINUTES: f64 = 30.0;
 pub(crate) async fn measure(config: &Config) -> anyhow::Result<Vec<Line>> {
     let cluster = Cluster::up(&[]).await?;
     let drill = ["chaos", "drill", "--kinds", KINDS, "--faults", config.pick("100", "9")];
-    let timing = ["--for", config.pick("8s", "3s"), "--settle", config.pick("9s", "2s")];
+    // These times alone must add up to `MIN_MINUTES`, however fast the cluster recovers.
+    let timing = ["--for", config.pick("11s", "3s"), "--settle", config.pick("9s", "2s")];
     let drill = [&drill[..], &timing].concat();
     let report = cluster.probe_during(&["--rate", "10"], cluster.run(&drill)).await?;
     let writes = report.row(None, Op::Write).context("nothing was written")?.tally.done;
