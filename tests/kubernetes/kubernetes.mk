@@ -8,6 +8,8 @@ KUBERNETES_LOAD = peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tes
 	&& program=$$(mktemp -t orrery-load-XXXXXX) && trap 'rm -f "$$program"' EXIT \
 	&& go build -o "$$program" ./load && "$$program" -server "$$server" \
 	-etcd "$${ETCD-$$peers/etcd}" -results '$(abspath $(RESULTS))'
+# The tests in kubeadm/ that need etcd and a control plane.
+MIGRATION_TESTS := Migration|Blame
 
 .PHONY: kubernetes kubernetes-storage kubernetes-integration kubernetes-up kubernetes-scenario
 .PHONY: kubernetes-large-store kubernetes-replace-member kubernetes-soak
@@ -56,12 +58,12 @@ kubernetes-control-plane:
 kubernetes-migration:
 	peers=$(PEERS) && programs=$(KUBERNETES) && server=$$(realpath $(TESTED_BIN)) && cd tests/kubernetes \
 		&& ORRERY_BIN=$$server ETCD_BIN=$$peers KUBE_BIN=$$programs \
-		$(GO_TEST) -count=1 -timeout 30m -v -run 'Migration|Blame' ./kubeadm
+		$(GO_TEST) -count=1 -timeout 30m -v -run '$(MIGRATION_TESTS)' ./kubeadm
 
 # Starts, joins, copies and rolls back members as kubeadm, k3s and RKE2 do (3 minutes; ORRERY_COPIES=4).
 kubernetes-kubeadm:
 	server=$$(realpath $(TESTED_BIN)) && cd tests/kubernetes \
-		&& ORRERY_BIN=$$server $(GO_TEST) -count=1 -timeout 40m ./kubeadm
+		&& ORRERY_BIN=$$server $(GO_TEST) -count=1 -timeout 40m -skip '$(MIGRATION_TESTS)' ./kubeadm
 
 # Kubernetes' test/integration/etcd (5 minutes, plus 10 for the first build).
 kubernetes-integration:
