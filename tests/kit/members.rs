@@ -32,6 +32,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shutdown timeout. Allows for a leadership transfer.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Timeout for an expected log line.
+const LOG_TIMEOUT: Duration = Duration::from_secs(30);
+
 const POLL: Duration = Duration::from_millis(5);
 
 /// Certificate directory, relative to the cluster's temporary directory.
@@ -278,9 +281,23 @@ impl Cluster {
         self.members[i].pid().expect("member is running")
     }
 
-    /// Returns a member's log across all restarts.
+    /// Returns a member's log across all restarts. It is complete only up to the ready message, or
+    /// once the member has exited by itself; use [`Cluster::wait_log`] for later lines.
     pub fn log(&self, i: usize) -> String {
         String::from_utf8_lossy(&fs::read(&self.members[i].log).unwrap()).into_owned()
+    }
+
+    /// Waits until a member's log contains `text`. A member writes its log from a queue, so a line
+    /// can appear after the response to the request that caused it.
+    ///
+    /// # Panics
+    /// Panics if `text` does not appear within 30 s.
+    pub async fn wait_log(&self, i: usize, text: &str) {
+        let start = Instant::now();
+        while !self.log(i).contains(text) {
+            assert!(start.elapsed() < LOG_TIMEOUT, "m{i} did not log {text:?}:\n{}", self.log(i));
+            sleep(POLL).await;
+        }
     }
 
     /// Sends SIGKILL to all `victims`, then waits for them to exit.

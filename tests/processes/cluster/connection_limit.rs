@@ -29,5 +29,5 @@ async fn serves_when_idle_connections_exceed_fd_limit() {
     let waits =
         |line: &str| line.strip_prefix("orrery_client_connections_waits_total ")?.parse().ok();
     assert!(metrics.lines().find_map(waits) > Some(0u64), "{metrics}");
-    assert!(cluster.log(0).contains("too many client connections"));
+    cluster.wait_log(0, "too many client connections").await;
 }

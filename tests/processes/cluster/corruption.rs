@@ -91,8 +91,7 @@ async fn assert_detected(flags: &[&str], compacts: bool) {
     let err = client.put("key", "value", None).await.unwrap_err().to_string();
     assert!(err.contains("etcdserver: corrupt cluster"), "{err}");
     client.get("key1", None).await.unwrap();
-    let log = cluster.log(leader);
-    assert!(log.contains("found data inconsistency with peers"), "{log}");
+    cluster.wait_log(leader, "found data inconsistency with peers").await;
 }
 
 #[tokio::test]

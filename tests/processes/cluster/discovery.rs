@@ -1,9 +1,6 @@
 //! Tests of bootstrap through etcd's discovery protocol, with another cluster as the registry.
 
-use std::time::{Duration, Instant};
-
 use etcd_client::PutOptions;
-use tokio::time::sleep;
 
 use testkit::{
     machine,
@@ -87,11 +84,7 @@ async fn waits_for_peers_to_register() {
     setup.flags = flags(&registry.endpoint(0));
     let mut cluster = setup.prepare();
     cluster.spawn(0);
-    let start = Instant::now();
-    while !cluster.log(0).contains("waiting for peers from discovery service") {
-        assert!(start.elapsed() < Duration::from_secs(30), "{}", cluster.log(0));
-        sleep(Duration::from_millis(20)).await;
-    }
+    cluster.wait_log(0, "waiting for peers from discovery service").await;
     assert!(client(&cluster.endpoint(0)).await.status().await.is_err());
     cluster.restart(&[1]).await.unwrap();
     assert_eq!(cluster.client(0).await.member_list().await.unwrap().members().len(), 2);

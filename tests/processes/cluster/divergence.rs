@@ -48,14 +48,6 @@ async fn get(cluster: &Cluster, via: usize) -> String {
     }
 }
 
-async fn wait_for_log(cluster: &Cluster, i: usize, msg: &str) {
-    let start = Instant::now();
-    while !cluster.log(i).contains(msg) {
-        assert!(start.elapsed() < TIMEOUT, "m{i} did not log {msg:?}:\n{}", cluster.log(i));
-        sleep(POLL).await;
-    }
-}
-
 /// Starts a member and asserts that it exits because of divergence. Returns the new log output.
 async fn assert_diverged(cluster: &mut Cluster, i: usize) -> String {
     let before = cluster.log(i).len();
@@ -170,7 +162,7 @@ async fn reverted_member_rejoins_automatically() {
     revert(&mut cluster, reverted, &image);
     cluster.set_member_flags(reverted, &[&format!("--join={}", cluster.peer_url(leader))]);
     cluster.spawn(reverted);
-    wait_for_log(&cluster, reverted, "joining as a new member").await;
+    cluster.wait_log(reverted, "joining as a new member").await;
     assert_eq!(get(&cluster, reverted).await, "late");
 }
 
@@ -262,7 +254,7 @@ async fn members_restored_from_three_snapshots_elect_no_leader() {
         cluster.spawn(i);
     }
     for i in 0..3 {
-        wait_for_log(&cluster, i, "the candidate from a different snapshot").await;
+        cluster.wait_log(i, "the candidate from a different snapshot").await;
     }
     for i in 0..3 {
         assert_eq!(cluster.client(i).await.status().await.unwrap().leader(), 0);

@@ -1,10 +1,6 @@
 //! Tests that a connection closed for exceeding an HTTP limit is logged with the limit's name.
 
-use tokio::{
-    io::AsyncWriteExt,
-    net::TcpStream,
-    time::{Duration, Instant, sleep},
-};
+use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use testkit::members::Cluster;
 
@@ -27,10 +23,6 @@ async fn logs_limit_that_closed_connection() {
         let mut socket = TcpStream::connect(cluster.client_address(0)).await.unwrap();
         // The member may close the connection before reading everything.
         let _ = socket.write_all(&bytes).await;
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while !cluster.log(0).contains(&format!("\"limit\":\"{limit}\"")) {
-            assert!(Instant::now() < deadline, "{limit} is not logged:\n{}", cluster.log(0));
-            sleep(Duration::from_millis(20)).await;
-        }
+        cluster.wait_log(0, &format!("\"limit\":\"{limit}\"")).await;
     }
 }

@@ -285,11 +285,7 @@ async fn wiped_member_exits_when_peers_return() {
     cluster.kill(&[0, 1, 2]);
     cluster.wipe(2);
     cluster.spawn(2);
-    let start = Instant::now();
-    while !cluster.log(2).contains("listening for clients") {
-        assert!(start.elapsed() < TIMEOUT);
-        sleep(POLL).await;
-    }
+    cluster.wait_log(2, "listening for clients").await;
     cluster.restart(&[0, 1]).await.unwrap();
     assert_eq!(cluster.wait_exit(2).await.code(), Some(1));
     let log = cluster.log(2);

@@ -13,11 +13,11 @@ use etcd_client::{
 use tokio::time::sleep;
 
 use super::members::{Cluster, Setup};
-use testkit::disk::Disk;
+use testkit::{disk::Disk, http};
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// Time allowed for a member to detect a change in disk space.
+/// Timeout for conditions that must eventually hold, such as the detection of a full disk.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[track_caller]
@@ -119,29 +119,46 @@ async fn alarm_auto_disarms_after_compaction() {
     client.put("key", "a", None).await.unwrap();
 }
 
+/// Defragments member 0 once. Returns whether a write began and ended while that was in progress.
+async fn writes_during_defragmentation(cluster: &Cluster) -> bool {
+    let is_in_progress = async || {
+        let metrics = http::get(cluster.client_address(0), "/metrics").await.body;
+        metrics.lines().any(|line| line == "etcd_disk_defrag_inflight 1")
+    };
+    let (mut writer, mut other) = (cluster.client(0).await, cluster.client(0).await);
+    let defrag = tokio::spawn(async move { other.defragment().await });
+    let mut is_served = false;
+    while !is_served && !defrag.is_finished() {
+        if is_in_progress().await {
+            writer.put("key", "value", None).await.unwrap();
+            is_served = is_in_progress().await;
+        }
+    }
+    defrag.await.unwrap().unwrap();
+    is_served
+}
+
 #[tokio::test]
 async fn serves_during_defragmentation() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0).await;
-    for round in 0..2_000 {
-        client.put(format!("key{}", round % 100), vec![round as u8; 10_000], None).await.unwrap();
+    // The time to rewrite the live rows must be much longer than a write.
+    for batch in 0..400 {
+        let puts = (0..100).map(|key| TxnOp::put(format!("{batch}/{key}"), "", None));
+        client.txn(Txn::new().and_then(Vec::from_iter(puts))).await.unwrap();
+        client.put("history", vec![batch as u8; 75_000], None).await.unwrap();
     }
     compact(&mut client).await;
     let before = client.status().await.unwrap();
-    let mut other = cluster.client(0).await;
-    let defrag = tokio::spawn(async move { other.defragment().await });
-    let mut served = 0;
-    while !defrag.is_finished() {
-        client.put("key", "value", None).await.unwrap();
-        served += 1;
+    // On a busy machine, a defragmentation can end before the first write.
+    let start = Instant::now();
+    while !writes_during_defragmentation(&cluster).await {
+        assert!(start.elapsed() < TIMEOUT, "no write completed during a defragmentation");
     }
-    defrag.await.unwrap().unwrap();
     let after = client.status().await.unwrap();
-    assert!(served > 0, "no write completed during defragmentation");
     assert!(after.db_size() < before.db_size() / 5, "{before:?} {after:?}");
-    let log = cluster.log(0);
     for line in ["starting defragment", "finished defragmenting directory", "finished defragment"] {
-        assert!(log.contains(&format!("\"msg\":\"{line}\"")), "{line}");
+        cluster.wait_log(0, &format!("\"msg\":\"{line}\"")).await;
     }
 }
 

@@ -156,7 +156,7 @@ async fn stalled_watchers() {
             next += 1;
         }
     }
-    assert!(member.cluster.log(0).contains("closed stalled watch streams"));
+    member.cluster.wait_log(0, "closed stalled watch streams").await;
     member.expect_alive("300 stalled watch streams").await;
 }
 
