@@ -11,6 +11,8 @@ use etcd_client::{AlarmAction, AlarmType, Compare, CompareOp, MemberAddOptions, 
 use members::{Cluster, Setup};
 use testkit::{http, machine::skip, members, peers};
 
+use crate::cluster::listed::until;
+
 /// etcd metrics that Orrery does not export, with the reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("etcd_server_go_version", "this server is not written in Go"),
@@ -143,8 +145,13 @@ async fn families_of(binary: PathBuf) -> BTreeMap<String, Family> {
     let cluster = setup.start().await;
     for member in cluster.indices() {
         traffic(&cluster, member).await;
+        // Bootstrap can take a second election, after which a member is briefly unhealthy.
         for path in ["/health", "/livez", "/readyz"] {
-            http_get(cluster.client_address(member), path).await;
+            until(path, async || {
+                let response = http::get(cluster.client_address(member), path).await;
+                (response.status == 200).then_some(()).ok_or(response.body)
+            })
+            .await;
         }
     }
     rare_events(&cluster).await;

@@ -15,6 +15,7 @@ use super::{
     EAST, JAPAN, POLL, REGIONS, TIMEOUT, WEST, configure, fail_over, members::Cluster, priorities,
     regions, retry_change, setup, wait_for, wait_leader_in, wait_published,
 };
+use crate::cluster::listed::until;
 
 const WITNESS: usize = 2;
 
@@ -138,9 +139,13 @@ async fn witness_rejects_clients_but_serves_status() {
         ("/metrics", "200 OK", "etcd_server_has_leader 1"),
         ("/readyz", "503", "[-]non_learner failed: a witness serves no clients"),
     ] {
-        let resp = http_get(&cluster, WITNESS, path).await;
-        assert!(resp.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {resp}");
-        assert!(resp.contains(msg), "{path}: {resp}");
+        // Bootstrap can take a second election, after which a member is briefly unhealthy.
+        until(path, async || {
+            let resp = http_get(&cluster, WITNESS, path).await;
+            let is_expected = resp.starts_with(&format!("HTTP/1.1 {status}")) && resp.contains(msg);
+            is_expected.then_some(()).ok_or(resp)
+        })
+        .await;
     }
 
     // The role is bound to the data directory.
