@@ -157,7 +157,11 @@ async fn member_without_log_files_starts_only_by_force() {
 #[tokio::test]
 async fn member_without_log_and_newest_store_file_starts_only_by_force() {
     let Some(mut cluster) = cluster(&[]).await else { return };
+    // The newest file must come from a flush. After four flushes, RocksDB would compact the older
+    // keys into it, so empty level 0 and from then on flush only at a stop.
+    cluster.client(0).await.defragment().await.unwrap();
     cluster.stop(0).await;
+    cluster.set_flags(&[]);
     cluster.restart(&[0]).await.unwrap();
     cluster.client(0).await.put("later", "value", None).await.unwrap();
     cluster.stop(0).await;
