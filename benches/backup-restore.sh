@@ -25,7 +25,7 @@ cost() {
     local ratio
     dir=$(mktemp -d -t orrery-backup-XXXXXX)
     trap 'rm -rf "$dir"' EXIT
-    head -c 32 /dev/urandom >"$dir/key"
+    head -c 32 /dev/urandom | base64 >"$dir/key"
     with_flags "$dir/orrery" "$server" --backup-to="file://$dir/backup" --backup-key-file="$dir/key"
     read -r ratio _ < <(ORRERY_BIN=$dir/orrery compare_puts "$server" "${ROUNDS:-15}")
     [ -n "$(find "$dir/backup" -path '*/log/*' -size +100k -print -quit)" ]

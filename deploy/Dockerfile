@@ -11,8 +11,7 @@ RUN apt-get update \
 ENV RUSTUP_TOOLCHAIN=1.95.0
 WORKDIR /source
 COPY . .
-RUN deploy/build/optimised.sh /cache \
-    && deploy/separate-symbols.sh target/release/orrery && cp target/release/orrery /orrery \
+RUN make build && cp target/release/orrery /orrery \
     && install -D --mode=0644 /etc/ssl/certs/ca-certificates.crt /authorities/ca-certificates.crt
 
 FROM debian:bookworm-slim AS ready

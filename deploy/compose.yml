@@ -64,13 +64,20 @@ x-environment: &environment
   ETCD_DISTRIBUTED_TRACING_SAMPLING_RATE: ${ORRERY_TRACES_RATE:-1000000}
 
 services:
-  # Generates the certificates if they are missing, then exits.
+  # Generates the certificates if they are missing, copies them for the members, then exits. The CAs' keys stay in
+  # the volume `certs`, which no running container mounts.
   certs:
     <<: *image
     container_name: orrery-certs
-    command: [orrery, certs, --out, /certs, --host, "m1,m2,m3,localhost,127.0.0.1"]
+    working_dir: /certs
+    command:
+      - bash
+      - -ec
+      - |
+        orrery certs --out . --host m1,m2,m3,localhost,127.0.0.1
+        cp --preserve=mode {ca,client-ca,peer-ca}.crt {server,peer,etcdclient}.{crt,key} /var/lib/orrery
     network_mode: none
-    volumes: [certs:/certs]
+    volumes: [certs:/certs, member-certs:/var/lib/orrery]
 
   # Generates a master key if there is none, then exits.
   keys:
@@ -94,7 +101,7 @@ services:
       ETCD_ADVERTISE_CLIENT_URLS: https://localhost:2379
       ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m1:2380
     ports: ["127.0.0.1:2379:2379"]
-    volumes: [m1:/var/lib/orrery, certs:/certs:ro, keys:/keys:ro]
+    volumes: [m1:/var/lib/orrery, member-certs:/certs:ro, keys:/keys:ro]
 
   m2:
     <<: *member
@@ -106,7 +113,7 @@ services:
       ETCD_ADVERTISE_CLIENT_URLS: https://localhost:22379
       ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m2:2380
     ports: ["127.0.0.1:22379:2379"]
-    volumes: [m2:/var/lib/orrery, certs:/certs:ro, keys:/keys:ro]
+    volumes: [m2:/var/lib/orrery, member-certs:/certs:ro, keys:/keys:ro]
 
   m3:
     <<: *member
@@ -118,7 +125,7 @@ services:
       ETCD_ADVERTISE_CLIENT_URLS: https://localhost:32379
       ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m3:2380
     ports: ["127.0.0.1:32379:2379"]
-    volumes: [m3:/var/lib/orrery, certs:/certs:ro, keys:/keys:ro]
+    volumes: [m3:/var/lib/orrery, member-certs:/certs:ro, keys:/keys:ro]
 
   # Trace collector and UI, with in-memory storage.
   jaeger:
@@ -138,6 +145,19 @@ services:
     network_mode: none
     profiles: [kubernetes]
     volumes: [kubernetes:/certs, ./kubernetes/make-files.sh:/make-files.sh:ro]
+
+  # Copies the client certificate for the API server.
+  client-certs:
+    <<: *image
+    container_name: orrery-client-certs
+    working_dir: /certs
+    command: [cp, --preserve=mode, ca.crt, etcdclient.crt, etcdclient.key, /var/lib/orrery]
+    depends_on:
+      certs:
+        condition: service_completed_successfully
+    network_mode: none
+    profiles: [kubernetes]
+    volumes: [certs:/certs:ro, client-certs:/var/lib/orrery]
 
   kube-apiserver:
     image: registry.k8s.io/kube-apiserver:v1.37.1
@@ -159,6 +179,8 @@ services:
       # The controller that issues service account tokens does not run here.
       - --disable-admission-plugins=ServiceAccount
     depends_on:
+      client-certs:
+        condition: service_completed_successfully
       kubernetes-files:
         condition: service_completed_successfully
       m1:
@@ -170,7 +192,7 @@ services:
     profiles: [kubernetes]
     restart: unless-stopped
     ports: ["127.0.0.1:6443:6443"]
-    volumes: [certs:/certs:ro, kubernetes:/kubernetes:ro]
+    volumes: [client-certs:/certs:ro, kubernetes:/kubernetes:ro]
 
   # Creates the nodes, retrying until the API server accepts them.
   kubernetes-nodes:
@@ -198,8 +220,10 @@ services:
 
 volumes:
   certs:
+  client-certs:
   keys:
   kubernetes:
+  member-certs:
   m1:
   m2:
   m3:

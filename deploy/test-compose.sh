@@ -121,6 +121,7 @@ if [ -n "$kubernetes" ]; then
     first_ready=$((SECONDS - started))
 fi
 docker cp orrery-m1:/certs "$work/certs"
+expect "CA keys in a member" "$(find "$work/certs" -name '*ca.key')" ""
 
 # One after another, so that the leader is among them.
 for member in 1 2 3; do

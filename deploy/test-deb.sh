@@ -32,6 +32,7 @@ chroot "$root" dpkg --install /orrery.deb
 chroot "$root" sh -euc '
     getent passwd orrery
     test -f /usr/lib/systemd/system/orrery.service -a -f /etc/default/orrery
+    test "$(stat --format=%a /etc/default/orrery)" = 600
     test ! -e /etc/systemd/system/multi-user.target.wants/orrery.service
     test -z "$(dpkg --verify orrery)"
     install --directory --owner=orrery --mode=0700 /var/lib/orrery
@@ -42,9 +43,9 @@ chroot "$root" sh -euc '
     for _ in $(seq 100); do grep -q "ready to serve client requests" log && break; sleep 0.1; done
     grep -q "ready to serve client requests" log || { cat log; exit 1; }
     kill "$server" && wait "$server"
-    test -f default.orrery/orrery.json
+    test -f default.orrery/member/orrery.json
     dpkg --purge orrery
-    test -f default.orrery/orrery.json
+    test -f default.orrery/member/orrery.json
     ! test -e /etc/default/orrery -o -e /usr/bin/orrery
 '
 
@@ -59,5 +60,6 @@ chroot "$root" sh -euc '
     echo ETCD_NAME=edited >>/etc/default/orrery
     dpkg --install /orrery.deb </dev/null
     grep -x ETCD_NAME=edited /etc/default/orrery
+    test "$(stat --format=%a /etc/default/orrery)" = 640
 '
 echo "package: installed, served, and taken away; the data has stayed"

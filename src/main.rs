@@ -1,10 +1,15 @@
 //! The `orrery` binary: dispatches to the server or a command-line tool.
 
+// Its `eprint!` and `eprintln!` escape control sequences.
+#[macro_use]
+extern crate base;
+
 use std::{ffi::OsString, process::ExitCode};
 
 use base::tool;
 
 /// jemalloc returns freed memory to the OS within seconds, for example after large range reads.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -26,6 +26,18 @@ const RESTRICTED: &[(&str, &[&str], &str)] = &[
         &["src/cli/config", "src/base/tool", "src/encrypted_fs/build.rs"],
         "only `config` and `tool` read the environment",
     ),
+    (
+        "stdout()",
+        &[
+            "src/base/tool",
+            "src/base/telemetry",
+            "src/audit/stdout_copy",
+            "src/tools/status",
+            "src/tools/support_bundle",
+        ],
+        "use `tool::print`, which escapes control sequences",
+    ),
+    ("std::eprint", &[], "use the macros of `base`, which escape control sequences"),
     ("super::super", &[], "use a `crate::` path"),
     ("#[allow(", &[], "use `#[expect(..., reason = \"...\")]` instead"),
     (".unwrap()", &[], "outside tests, return the error or use `expect` with a reason"),
@@ -72,7 +84,7 @@ const LINE_COLUMNS_MAX: usize = 100;
 #[test]
 fn source_tree_is_tidy() {
     let mut errors = Vec::new();
-    for dir in ["src", "tests", "benches", "fuzz/src"] {
+    for dir in ["src", "tests", "benches", "fuzz/src", "xtask/src"] {
         visit(Path::new(dir), &mut |path, text| errors.extend(check(path, text)));
     }
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));

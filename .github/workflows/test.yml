@@ -1,4 +1,4 @@
-# Runs `make test` for pull requests and the main branch, and for the release workflow.
+# Runs `make test` and `make test-system` for pull requests and the main branch, and for the release workflow.
 name: test
 
 on:
@@ -30,6 +30,6 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - name: Free disk space for the build
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      # The fault tests need root. The runner sets CI=true, so an unexpected skip fails.
+      # The tests of full disks and power loss need root. The runner sets CI=true, so an unexpected skip fails.
       - name: Test
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run

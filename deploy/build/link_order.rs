@@ -5,7 +5,7 @@
 
 use std::{env, error::Error, fs, path::Path};
 
-/// Names a file with one symbol per line. `deploy/pgo/flags.bash` derives it from the profile.
+/// Names a file with one symbol per line. `make build` derives it from the profile.
 const FUNCTIONS_VARIABLE: &str = "ORRERY_PROFILED_FUNCTIONS";
 
 /// Writes the linker script and passes it to the linker, if the build has a profile.

@@ -1,15 +1,12 @@
 #!/bin/bash
-# Runs workloads on the server of instrument.sh, and replaces the stored profile with theirs.
+# Runs workloads on the instrumented server of `make profile`, and writes their profile.
 #
-#   train.sh SPEED BINARY     SPEED is the benchmark program in benches/speed
+#   train.sh SPEED BINARY LLVM_PROFDATA PROFILE     SPEED is the benchmark program in benches/speed
 set -euo pipefail
 
-[ $# = 2 ] || { echo 'usage: train.sh SPEED BINARY' >&2; exit 2; }
-speed=$(realpath "$1") binary=$(realpath "$2")
+[ $# = 4 ] || { echo 'usage: train.sh SPEED BINARY LLVM_PROFDATA PROFILE' >&2; exit 2; }
+speed=$(realpath "$1") binary=$(realpath "$2") profdata=$3 profile=$(realpath -m "$4")
 cd "$(dirname "$0")/../.."
-# shellcheck source=flags.bash
-. deploy/pgo/flags.bash
-profdata=$(deploy/pgo/llvm-tool.sh llvm-profdata llvm)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 go build -C tests -o "$work/load" ./kubernetes/load
@@ -47,6 +44,5 @@ train 1 scenarios put-compacted,txn,txn-tls,get,get-tls,list,list-long,watch,kee
 # Functions that did not run are left out. They are then optimized as usual, and not for size.
 "$profdata" merge --sparse --output "$work/merged" "${inputs[@]}"
 xz -9 "$work/merged"
-profile=$(stored_profile)
 install -m 644 "$work/merged.xz" "$profile"
 echo "wrote $profile"

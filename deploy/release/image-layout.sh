@@ -1,5 +1,5 @@
 #!/bin/bash
-# Adds Orrery to the root directory of an image, in the layout of etcd's image. Both image.sh and the Dockerfile use
+# Adds Orrery to the root directory of an image, in the layout of etcd's image. `make release` and the Dockerfile use
 # it. Prints the directories that must belong to the user `orrery`, since a new volume inherits their owner.
 #
 #   image-layout.sh ROOT ORRERY

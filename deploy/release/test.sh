@@ -4,12 +4,12 @@
 #
 #   test.sh RELEASE_DIR [PART...]     PART: files, tarball, package, image or cargo; default: all
 #
-# With ARCH set to another architecture, the programs run in an emulator, and the package is only unpacked.
+# ARCH names the release's architecture, and EMULATOR the program that runs it if it is not this machine's. The package
+# is then only unpacked.
 set -euo pipefail
 release=$(realpath "$1")
 cd "$(dirname "$0")/../.."
-# shellcheck source=target.bash
-. deploy/release/target.bash
+arch=${ARCH:-$(dpkg --print-architecture)} emulator=${EMULATOR:-}
 if [ $# = 1 ]; then
     set -- "$1" files tarball package image
     [ -n "$emulator" ] || set -- "$@" cargo

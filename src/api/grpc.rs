@@ -37,6 +37,7 @@ pub mod readiness;
 mod redirect;
 mod region;
 pub mod require_leader;
+mod retry;
 mod slow_log;
 mod snapshot;
 mod stats;
@@ -74,6 +75,7 @@ pub use self::{
     consistency::{ListenerDefault, ReadDefaults},
     credentials::CertificateName,
     interceptor::FastPath,
+    maintenance::{ALLOW_STALE_HEADER, LOGIN_HEADER},
     metrics::{Metrics, MetricsLevel},
 };
 pub(crate) use self::{
@@ -227,12 +229,12 @@ fn readiness(node: &Node) -> Readiness {
     let election_timeout = move || timing.timing().election;
     let integrity = node.admin.integrity.clone();
     let mode = move || {
-        if integrity.is_diverged() {
-            ServingMode::Diverged
-        } else if status.has_initial_state() {
-            status.serving_mode()
-        } else {
+        if !status.has_caught_up() {
             ServingMode::Starting
+        } else if integrity.is_diverged() {
+            ServingMode::Diverged
+        } else {
+            status.serving_mode()
         }
     };
     Readiness {

@@ -4,14 +4,14 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr, sync::Arc, ti
 
 use object_store::{
     ClientOptions, ObjectStore, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     azure::{AzureConfigKey, MicrosoftAzureBuilder},
     gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
     local::LocalFileSystem,
     path::Path,
 };
 
-use super::{Error, credentials_file::CredentialsFile};
+use super::{Error, credentials_file::CredentialsFile, error_text::harmless_cause};
 use base::{secrets::redact_url, small_file};
 
 /// Environment variable prefixes of the cloud providers.
@@ -58,6 +58,21 @@ pub struct StoreConfig {
 /// Cloud provider environment variables, keyed by lowercase name.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct CloudEnv(BTreeMap<String, String>);
+
+/// The clients of one store.
+#[derive(Clone)]
+pub(super) struct Stores {
+    pub(super) plain: Arc<dyn ObjectStore>,
+    /// For S3: sends a checksum with each write. Object Lock requires that; some providers reject
+    /// it.
+    pub(super) checksummed: Option<Arc<dyn ObjectStore>>,
+}
+
+impl Stores {
+    pub(super) fn new(store: impl ObjectStore) -> Stores {
+        Stores { plain: Arc::new(store), checksummed: None }
+    }
+}
 
 impl CloudEnv {
     /// Keeps the non-empty cloud provider variables and trims their values.
@@ -111,7 +126,7 @@ impl fmt::Debug for CloudEnv {
 
 impl StoreConfig {
     /// Builds the store and returns it with the backup's root path. Sends no requests.
-    pub(super) fn store(&self) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
+    pub(super) fn store(&self) -> Result<(Stores, Path), Error> {
         let invalid = |reason: &dyn fmt::Display| {
             Error::Config(format!("{}: {reason}", redact_url(&self.url)))
         };
@@ -123,7 +138,7 @@ impl StoreConfig {
         let store = match (scheme.to_lowercase().as_str(), bucket) {
             ("file", "" | "localhost") if !path.is_root() => {
                 let files = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
-                Ok(Arc::new(files) as Arc<dyn ObjectStore>)
+                Ok(Stores::new(files))
             }
             (_, "") => return Err(invalid(&expected)),
             _ if !is_host_name(&bucket.replace([':', '$'], "")) => {
@@ -131,7 +146,16 @@ impl StoreConfig {
             }
             ("s3", _) => build(s3, bucket, &env(S3_KEYS)?.check::<AmazonS3ConfigKey>("aws_")?),
             ("az", _) => build(azure, bucket, &env(AZURE_KEYS)?.check::<AzureConfigKey>("azure_")?),
-            ("gs", _) => build(gcs, bucket, &env(GCS_KEYS)?.check::<GoogleConfigKey>("google_")?),
+            ("gs", _) => {
+                let store =
+                    build(gcs, bucket, &env(GCS_KEYS)?.check::<GoogleConfigKey>("google_")?);
+                // The full error may quote the key, also if that was given in place of a path.
+                return store.map(|store| (store, path)).map_err(|error| {
+                    let cause = harmless_cause(&error).map(|cause| format!(": {cause}"));
+                    let problem = "cannot load the service account key or a GOOGLE_ setting";
+                    invalid(&format!("{problem}{}", cause.unwrap_or_default()))
+                });
+            }
             _ => return Err(invalid(&expected)),
         };
         Ok((store.map_err(|error| invalid(&error))?, path))
@@ -140,6 +164,11 @@ impl StoreConfig {
     /// Returns whether the backup is in a local directory.
     pub(super) fn is_local(&self) -> bool {
         self.url.to_lowercase().starts_with("file:")
+    }
+
+    /// Returns whether the backup is in Azure Blob Storage.
+    pub(super) fn is_azure(&self) -> bool {
+        self.url.to_lowercase().starts_with("az:")
     }
 
     /// Returns the contents of all credential files, for change detection.
@@ -213,25 +242,29 @@ fn is_host_name(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }
 
-type StoreResult = object_store::Result<Arc<dyn ObjectStore>>;
+type StoreResult = object_store::Result<Stores>;
 
 fn s3(bucket: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult {
     let base = AmazonS3Builder::new().with_client_options(client).with_retry(retry());
+    // Several providers lack `DeleteObjects`, and all can delete single objects.
+    let base = base.with_disable_bulk_delete(true);
     let builder = env.config_keys("aws_").fold(base, |b, (key, value)| b.with_config(key, value));
-    Ok(Arc::new(builder.with_bucket_name(bucket).build()?))
+    let builder = builder.with_bucket_name(bucket);
+    let checksummed = builder.clone().with_checksum_algorithm(Checksum::SHA256).build()?;
+    Ok(Stores { checksummed: Some(Arc::new(checksummed)), ..Stores::new(builder.build()?) })
 }
 
 fn azure(container: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult {
     let base = MicrosoftAzureBuilder::new().with_client_options(client).with_retry(retry());
     let builder = env.config_keys("azure_").fold(base, |b, (key, value)| b.with_config(key, value));
-    Ok(Arc::new(builder.with_container_name(container).build()?))
+    Ok(Stores::new(builder.with_container_name(container).build()?))
 }
 
 fn gcs(bucket: &str, env: &CloudEnv, client: ClientOptions) -> StoreResult {
     let base = GoogleCloudStorageBuilder::new().with_client_options(client).with_retry(retry());
     let builder =
         env.config_keys("google_").fold(base, |b, (key, value)| b.with_config(key, value));
-    Ok(Arc::new(builder.with_bucket_name(bucket).build()?))
+    Ok(Stores::new(builder.with_bucket_name(bucket).build()?))
 }
 
 /// Builds a store that allows plain HTTP, since such an endpoint is an explicit choice. It needs no
@@ -270,6 +303,19 @@ mod tests {
         rejects("gs://b", &[("GOOGLE_SERVICE_ACCOUNT", "")], "no credentials");
         for url in ["/backup", "file://backup/x", "file:///", "s3:///x", "ftp://a/b"] {
             rejects(url, &[], "expected file:///DIRECTORY");
+        }
+    }
+
+    #[test]
+    fn errors_omit_a_misplaced_service_account_key() {
+        for (name, value) in [
+            ("GOOGLE_SERVICE_ACCOUNT", r#"{"private_key": "sesame"}"#),
+            ("GOOGLE_SERVICE_ACCOUNT_KEY", r#""sesame""#),
+        ] {
+            let (url, env) = ("gs://b".to_owned(), CloudEnv::new([(name, value)]));
+            let result = StoreConfig { url, env, ..StoreConfig::default() }.store();
+            let error = result.map(drop).unwrap_err().to_string();
+            assert!(error.contains("service account key") && !error.contains("sesame"), "{error}");
         }
     }
 

@@ -14,9 +14,9 @@ use aws_lc_rs::{
 use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
-use zeroize::Zeroizing;
 
 use super::Error;
+use base::small_file::{GENERATE_ADVICE, SecretFile, Weakness};
 
 const MAGIC: &[u8] = b"orrery-backup";
 const FORMAT: u8 = 1;
@@ -31,7 +31,7 @@ const KEY_BYTES_MIN: usize = 24;
 pub struct Keys(Vec<Key>);
 
 struct Key {
-    secret: Zeroizing<Vec<u8>>,
+    secret: SecretFile,
     /// Distinguishes a wrong key from corruption.
     id: [u8; ID_BYTES],
 }
@@ -63,7 +63,12 @@ impl Keys {
 
     /// Returns whether these keys can read what `writer` encrypts.
     pub(super) fn can_read(&self, writer: &Keys) -> bool {
-        self.0.iter().any(|key| key.secret == writer.0[0].secret)
+        self.0.iter().any(|key| key.secret.bytes() == writer.0[0].secret.bytes())
+    }
+
+    /// Returns why the key that encrypts is not known to be secret.
+    pub(super) fn weakness(&self) -> Option<Weakness> {
+        self.0[0].secret.weakness_as_whole()
     }
 
     /// Returns whether there are keys that only decrypt.
@@ -85,12 +90,11 @@ impl Key {
     /// Reads a key file, ignoring a byte order mark and surrounding whitespace added by editors.
     fn read(flag: &str, path: &Path) -> Result<Key, Error> {
         let invalid = |reason| Error::Config(format!("{flag} {}: {reason}", path.display()));
-        let file = base::small_file::read(path).map_err(|error| invalid(error.to_string()))?;
-        let secret = Zeroizing::new(base::text_encoding::trim_secret(&file));
-        if secret.len() < KEY_BYTES_MIN {
-            return Err(invalid("too short; generate one with `openssl rand -hex 32`".to_owned()));
+        let secret = SecretFile::read(path).map_err(|error| invalid(error.to_string()))?;
+        if secret.bytes().len() < KEY_BYTES_MIN {
+            return Err(invalid(format!("too short; {GENERATE_ADVICE}")));
         }
-        let digest = Sha256::new().chain_update(b"id of ").chain_update(&secret).finalize();
+        let digest = Sha256::new().chain_update(b"id of ").chain_update(secret.bytes()).finalize();
         Ok(Key { secret, id: *digest.first_chunk().expect("digest is 32 bytes") })
     }
 
@@ -132,7 +136,7 @@ impl Key {
 
     fn derive(&self, name: &str, header: &[u8]) -> (LessSafeKey, Nonce, Aad<Vec<u8>>) {
         let salt = Salt::new(HKDF_SHA256, &header[HEADER_BYTES - SALT_BYTES..]);
-        let prk = salt.extract(&self.secret);
+        let prk = salt.extract(self.secret.bytes());
         let key = prk.expand(&[MAGIC], &AES_256_GCM).expect("valid HKDF output length");
         // A fixed nonce is safe because each key is used once.
         let nonce = Nonce::assume_unique_for_key(Default::default());

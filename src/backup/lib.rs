@@ -13,6 +13,8 @@
 //! are written once, under a name that includes the writer's term and a random number (`name.rs`).
 //! Log chunks from different leaders may overlap, but never conflict, because they contain only
 //! committed entries.
+//!
+//! A listed directory proves no objects: file systems and hierarchical namespaces keep empty ones.
 
 mod access;
 mod client;
@@ -20,6 +22,7 @@ mod credentials_file;
 mod deadline;
 pub mod encryption;
 mod entries;
+mod error_text;
 mod history;
 mod inventory;
 mod lineage;

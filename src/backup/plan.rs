@@ -1,8 +1,11 @@
 //! Restore planning: selects the timeline, checkpoint and log chunks for a restore target.
 
-use super::{BackupTimeline, Error, History, ObjectName, ReplayRange, RestoreTarget};
+use super::{
+    BackupTimeline, Error, History, INFLIGHT_CHUNKS_MAX, ObjectName, ReplayRange, RestoreTarget,
+    timeline::ChunkRef,
+};
 use base::proto::{
-    care::{BackupCheckpoint, Coverage},
+    care::{BackupCheckpoint, BackupChunk, Coverage},
     mark::format_time,
 };
 
@@ -55,6 +58,23 @@ impl History {
             ))
         }))
     }
+
+    /// Returns whether the cluster encrypted its data at the state of `plan`, or does so at the end
+    /// of this history. `None` if only earlier releases, which do not record that, wrote both.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub async fn was_encrypted(&self, plan: &RestorePlan) -> Result<Option<bool>, Error> {
+        let planned = recorded_encryption(plan.timeline(), &plan.range.chunks).await?;
+        let planned = planned.or(plan.manifest.is_encrypted);
+        for timeline in self.timelines.iter().rev() {
+            let latest = recorded_encryption(timeline, &timeline.log_dirs().await?.1).await?;
+            if latest.is_some() {
+                return Ok(planned.max(latest));
+            }
+        }
+        Ok(planned)
+    }
 }
 
 impl RestorePlan {
@@ -102,4 +122,20 @@ impl RestorePlan {
     pub fn bytes(&self) -> u64 {
         self.checkpoint.bytes.saturating_add(self.range.bytes())
     }
+}
+
+/// Returns what the last readable one of `chunks` records about encryption.
+async fn recorded_encryption(
+    timeline: &BackupTimeline,
+    chunks: &[ChunkRef],
+) -> Result<Option<bool>, Error> {
+    for (_, path) in chunks.iter().rev().take(INFLIGHT_CHUNKS_MAX + 1) {
+        match timeline.store.get::<BackupChunk>(path).await {
+            Ok(chunk) => return Ok(chunk.is_encrypted),
+            Err(error @ Error::Unreachable(_)) => return Err(error),
+            // Damage, or a later key, must not prevent the restore of an earlier state.
+            Err(_) => {}
+        }
+    }
+    Ok(None)
 }

@@ -30,8 +30,7 @@ impl BackupTimeline {
             };
             let last_ms = timeline.extent().await?.1.unix_ms.max(timeline.start_ms);
             if last_ms < retention.since_ms && uptime_ms <= retention.since_uptime_ms {
-                timeline.delete_before(u64::MAX).await?;
-                timeline.store.clear(&format!("{}/{HISTORY}", timeline.name())).await?;
+                timeline.delete().await?;
             } else {
                 timeline.trim(retention, u64::MAX).await?;
             }
@@ -56,6 +55,16 @@ impl BackupTimeline {
             }
         }
         Ok(())
+    }
+
+    /// Deletes the whole timeline. The history record goes last, so that a retry finds the rest.
+    async fn delete(&self) -> Result<(), Error> {
+        self.delete_before(u64::MAX).await?;
+        for dir in [CHECKPOINTS, RESTORE_TESTS, PARTS, LOG] {
+            self.store.remove_dir(&format!("{}/{dir}", self.name())).await?;
+        }
+        self.store.clear(&format!("{}/{HISTORY}", self.name())).await?;
+        self.store.remove_dir(&self.name()).await
     }
 
     async fn delete_before(&self, index: u64) -> Result<(), Error> {

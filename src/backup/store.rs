@@ -1,6 +1,9 @@
 //! Backup store: encrypted, write-once objects that are verified by reading them back. Names are
 //! relative to the backup URL.
 
+#[cfg(test)]
+mod tests;
+
 use std::{
     io,
     sync::{
@@ -18,9 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Error, StoreConfig,
-    client::{Client, http_status},
+    client::Client,
     deadline::Deadline,
     encryption::Keys,
+    error_text::{describe, http_status, root_cause},
     runtime,
 };
 use base::{
@@ -57,7 +61,7 @@ pub struct BackupStore {
     retry: Option<Arc<RetryPolicy>>,
 }
 
-/// Extended retries against a busy store, for command-line tools.
+/// Extended retries against a busy store, for restores.
 struct RetryPolicy {
     limit: Duration,
     notify: fn(&Error),
@@ -108,6 +112,11 @@ impl BackupStore {
 
     pub fn url(&self) -> &str {
         &self.url
+    }
+
+    /// Returns why the key that encrypts new objects is not known to be secret.
+    pub fn key_weakness(&self) -> Option<base::small_file::Weakness> {
+        self.key.as_ref()?.weakness()
     }
 
     /// Checks that the key files still hold the key that encrypts new objects.
@@ -191,23 +200,39 @@ impl BackupStore {
         self.retrying(|| self.call(dir, Deadline::new(TIMEOUT), list())).await
     }
 
-    /// Deletes all objects in `dir`, which must have no subdirectories.
+    /// Deletes the objects directly in `dir`, and then the directory.
     pub(super) async fn clear(&self, dir: &str) -> Result<(), Error> {
-        let names = self.list(dir).await?;
-        self.delete(names.iter().map(|name| format!("{dir}/{name}")).collect()).await
+        let objects = self.listing(dir).await?.objects;
+        let names = objects.iter().filter_map(|object| object.location.filename());
+        self.delete(names.map(|name| format!("{dir}/{name}")).collect()).await?;
+        self.remove_dir(dir).await
+    }
+
+    /// Removes `dir` if it is empty, and the store keeps empty directories.
+    pub(super) async fn remove_dir(&self, dir: &str) -> Result<(), Error> {
+        let (client, path) = (self.client.clone(), self.path(dir));
+        let remove = async move {
+            client.remove_dir(&path).await;
+            Ok(())
+        };
+        self.call(dir, Deadline::new(TIMEOUT), remove).await
     }
 
     pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), Error> {
         let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-        let client = self.client.clone();
+        let (client, deadline) = (self.client.clone(), Deadline::new(TIMEOUT));
+        let progress = deadline.clone();
         let delete = async move {
-            let deleted = client.store().await.delete_stream(stream::iter(paths).boxed());
-            let deleted = deleted.filter(|res| {
-                std::future::ready(!matches!(res, Err(object_store::Error::NotFound { .. })))
-            });
-            deleted.try_collect::<Vec<_>>().await
+            let mut results = client.store().await.delete_stream(stream::iter(paths).boxed());
+            while let Some(result) = results.next().await {
+                match result {
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => progress.extend(),
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(())
         };
-        self.call("", Deadline::new(TIMEOUT), delete).await.map(drop)
+        self.call("", deadline, delete).await
     }
 
     async fn get_raw(&self, name: &str) -> Result<Bytes, Error> {
@@ -252,7 +277,8 @@ impl BackupStore {
             Some(Ok(Err(object_store::Error::NotFound { .. }))) => {
                 return Err(Error::Missing(name.to_owned()));
             }
-            Some(Ok(Err(error))) => root_cause(&error),
+            Some(Ok(Err(error))) if self.client.config.is_local() => root_cause(&error).to_string(),
+            Some(Ok(Err(error))) => describe(&error),
             Some(Err(error)) => error.to_string(),
             None => format!("timed out after {:?}", deadline.limit),
         };
@@ -302,11 +328,4 @@ impl RetryPolicy {
         }
         retry
     }
-}
-
-/// Returns the innermost error. The outer ones include the object name and elapsed time, and so
-/// differ on every attempt.
-fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.last().unwrap_or(error).to_string()
 }

@@ -28,6 +28,8 @@ struct Fixture {
     dir: TempDir,
     timeline: BackupTimeline,
     log_dir: ObjectName,
+    /// What new chunks record.
+    is_encrypted: Option<bool>,
 }
 
 fn mark(index: u64) -> Mark {
@@ -53,7 +55,8 @@ impl Fixture {
         let dir = TempDir::new().unwrap();
         let timeline =
             BackupTimeline::new(&open_store(&dir, &[b'a'; 32]).unwrap(), ClusterId(7), &mark(1), 9);
-        let fx = Fixture { dir, timeline, log_dir: ObjectName::at(&mark(1), 1) };
+        let fx =
+            Fixture { dir, timeline, log_dir: ObjectName::at(&mark(1), 1), is_encrypted: None };
         fx.checkpoint(1).await;
         fx
     }
@@ -85,6 +88,7 @@ impl Fixture {
             after: Some(mark(first - 1)),
             entries: (first..=last).map(entry).collect(),
             marks: (first..=last).filter(|i| i % 2 == 0 || *i == last).map(mark).collect(),
+            is_encrypted: self.is_encrypted,
             ..BackupChunk::default()
         };
         let name = ObjectName::at(&mark(last), 1).with_range((first, last), 1);
@@ -92,6 +96,15 @@ impl Fixture {
         let log_dir =
             self.dir.path().join("backup").join(self.timeline.path(timeline::LOG, &self.log_dir));
         log_dir.join(name.to_string())
+    }
+
+    /// Leaves what a kill does during the first upload to the log directory after `index`.
+    fn interrupted_upload(&self, index: u64) -> PathBuf {
+        let dir = self.timeline.path(timeline::LOG, &ObjectName::at(&mark(index), 1));
+        let dir = self.dir.path().join("backup").join(dir);
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join("chunk#1"), "").unwrap();
+        dir
     }
 
     /// Returns the restored revision and the reported gaps.
@@ -318,4 +331,45 @@ async fn prune_keeps_retained_and_verified_states() {
     fx.prune(i64::MAX, u64::MAX, 50).await;
     assert_eq!(BackupTimeline::list(&old.store, ClusterId(7)).await.unwrap().len(), 1);
     assert_eq!(fx.revision(Latest).await, 51);
+}
+
+#[tokio::test]
+async fn directories_without_objects_are_ignored_and_pruned() {
+    let mut fx = Fixture::new().await;
+    fx.set_history(HistoryIdentity::default()).await;
+    fx.chunk(2, 9).await;
+    fx.checkpoint(7).await;
+    let leftovers = [5, 6, 9].map(|index| fx.interrupted_upload(index));
+    assert_eq!(fx.revision(Latest).await, 10);
+
+    let (store, old) = (fx.timeline.store.clone(), fx.timeline.clone());
+    fx.timeline = BackupTimeline::new(&store, ClusterId(7), &mark(50), 10);
+    fx.set_history(HistoryIdentity::default()).await;
+    fx.checkpoint(50).await;
+    fx.prune(i64::MAX, u64::MAX, 50).await;
+    assert!(!leftovers[0].ancestors().nth(2).unwrap().exists());
+
+    for timeline in [old, BackupTimeline::new(&store, ClusterId(8), &mark(1), 11)] {
+        fx.timeline = timeline;
+        fx.interrupted_upload(9);
+    }
+    assert_eq!(BackupTimeline::clusters(&store).await, Ok(vec![ClusterId(7)]));
+    assert_eq!(fx.revision(Latest).await, 51);
+}
+
+#[tokio::test]
+async fn encryption_counts_at_the_restored_state_and_at_the_end() {
+    let mut fx = Fixture::new().await;
+    let (yes, no) = (Some(true), Some(false));
+    // Each row appends a chunk, and has the results for the chunks so far.
+    let rows = [(None, &[None][..]), (no, &[no, no]), (yes, &[yes; 3]), (no, &[no, no, yes, no])];
+    for (index, (is_encrypted, expected)) in (2..).zip(rows) {
+        fx.is_encrypted = is_encrypted;
+        fx.chunk(index, index).await;
+        let history = fx.history().await.unwrap();
+        for (target, expected) in (2..).zip(expected) {
+            let plan = history.plan(Index(target)).await.unwrap();
+            assert_eq!(history.was_encrypted(&plan).await, Ok(*expected), "{target} of {index}");
+        }
+    }
 }

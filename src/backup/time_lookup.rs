@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BackupTimeline, Error, ObjectName, entries, timeline::LOG};
+use super::{BackupTimeline, Error, ObjectName, entries};
 use base::proto::care::{BackupChunk, Coverage, Mark};
 
 /// Number of directories whose first chunk is read to find the nearest covered times.
@@ -28,7 +28,7 @@ impl BackupTimeline {
         let Some(oldest) = self.checkpoints().await?.first().copied() else {
             return Ok(Coverage::resolve(&[], unix_ms));
         };
-        let (mut dirs, mut marks) = (self.names(LOG).await?, MarkIndex::default());
+        let (mut dirs, mut marks) = (self.log_dirs().await?.0, MarkIndex::default());
         let crosses =
             |from: &ObjectName, to: &ObjectName| (from.unix_ms..=to.unix_ms).contains(&unix_ms);
         for (i, dir) in dirs.iter().enumerate() {

@@ -1,6 +1,6 @@
 //! Backup timelines (gapless parts of a history): listing, appending and finding the end.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::{join_all, try_join_all};
 
@@ -24,7 +24,7 @@ pub(super) const PARTS: &str = "parts";
 pub(super) const RESTORE_TESTS: &str = "trials";
 
 /// The name and path of a log chunk.
-type ChunkRef = (ObjectName, String);
+pub(super) type ChunkRef = (ObjectName, String);
 
 /// Handle to one timeline in a backup store.
 #[derive(Clone)]
@@ -58,18 +58,29 @@ impl BackupTimeline {
         BackupTimeline { store, cluster, start_ms, term, incarnation, history: None }
     }
 
-    /// Lists the clusters that have objects in the store.
+    /// Returns a handle that retries each read for up to `limit` while the store is busy.
+    pub fn with_retry(self, limit: Duration) -> Self {
+        BackupTimeline { store: self.store.with_retry(limit, |_| ()), ..self }
+    }
+
+    /// Lists the clusters that have a timeline in the store.
     pub async fn clusters(store: &BackupStore) -> Result<Vec<ClusterId>, Error> {
         let names = store.list("").await?;
         let id = |name: &String| {
             let id = ClusterId(u64::from_str_radix(name, 16).ok()?);
             Some(id).filter(|id| *name == format!("{:016x}", id.0))
         };
-        Ok(names.iter().filter_map(id).collect())
+        let mut clusters = Vec::new();
+        for cluster in names.iter().filter_map(id) {
+            if !BackupTimeline::list(store, cluster).await?.is_empty() {
+                clusters.push(cluster);
+            }
+        }
+        Ok(clusters)
     }
 
     /// Lists the timelines of a cluster. Within a history they are oldest first, regardless of
-    /// clock errors.
+    /// clock errors. Omits the directories that an expired timeline has left.
     pub async fn list(store: &BackupStore, cluster: ClusterId) -> Result<Vec<Self>, Error> {
         let parse = |name: &String| {
             let (start_ms, rest) = name.split_once("-t")?;
@@ -79,11 +90,14 @@ impl BackupTimeline {
             Some(Self::new(store, cluster, &start, u64::from_str_radix(incarnation, 16).ok()?))
         };
         let names = store.list(&format!("{:016x}", cluster.0)).await?;
-        let mut timelines: Vec<BackupTimeline> = names.iter().filter_map(parse).collect();
-        timelines.sort_by_key(|timeline| (timeline.term, timeline.start_ms));
-        for timeline in &mut timelines {
+        let mut timelines = Vec::new();
+        for mut timeline in names.iter().filter_map(parse) {
             timeline.history = timeline.recorded_history().await?;
+            if timeline.history.is_some() || !timeline.is_empty().await? {
+                timelines.push(timeline);
+            }
         }
+        timelines.sort_by_key(|timeline| (timeline.term, timeline.start_ms));
         Ok(timelines)
     }
 
@@ -138,6 +152,19 @@ impl BackupTimeline {
         Ok(names.into_iter().map(|name| (name, self.path(&dir, &name))).collect())
     }
 
+    /// Returns the sorted log directories up to the last one that has chunks, and its chunks.
+    pub(super) async fn log_dirs(&self) -> Result<(Vec<ObjectName>, Vec<ChunkRef>), Error> {
+        let mut dirs = self.names(LOG).await?;
+        while let Some(dir) = dirs.last() {
+            let chunks = self.chunks(dir).await?;
+            if !chunks.is_empty() {
+                return Ok((dirs, chunks));
+            }
+            dirs.pop();
+        }
+        Ok(Default::default())
+    }
+
     /// Reads the last chunks of a timeline. Removes those that are missing or corrupt from `chunks`
     /// and returns them with their errors.
     pub(super) async fn verify_tail(
@@ -183,15 +210,13 @@ impl BackupTimeline {
 
     /// Returns whether the timeline has no log chunks and no checkpoints.
     pub async fn is_empty(&self) -> Result<bool, Error> {
-        Ok(self.names(LOG).await?.is_empty() && self.checkpoints().await?.is_empty())
+        Ok(self.checkpoints().await?.is_empty() && self.log_dirs().await?.0.is_empty())
     }
 
     /// Returns the names of the first and last states, ignoring gaps.
     pub(super) async fn extent(&self) -> Result<(ObjectName, ObjectName), Error> {
-        let mut names = self.names(LOG).await?;
-        if let Some(dir) = names.last() {
-            names.extend(self.chunks(dir).await?.into_iter().map(|(name, _)| name));
-        }
+        let (mut names, chunks) = self.log_dirs().await?;
+        names.extend(chunks.into_iter().map(|(name, _)| name));
         names.extend(self.checkpoints().await?);
         names.sort_by_key(|name| name.last);
         Ok(names.first().copied().zip(names.pop()).unwrap_or_default())
@@ -209,12 +234,19 @@ impl BackupTimeline {
         index: u64,
         is_wanted: impl Fn(&ObjectName) -> bool,
     ) -> Result<Vec<ChunkRef>, Error> {
-        let dirs = self.names(LOG).await?;
-        // Go back one more directory: a deposed leader's may extend beyond its successor's.
-        let skipped = dirs.partition_point(|dir| dir.last <= index).saturating_sub(2);
-        let mut wanted = dirs[skipped..].to_vec();
-        wanted.retain(|dir| dir.last <= index || is_wanted(dir));
-        let mut chunks = Vec::new();
+        let mut dirs = self.names(LOG).await?;
+        let mut wanted = dirs.split_off(dirs.partition_point(|dir| dir.last <= index));
+        wanted.retain(is_wanted);
+        // Go back two directories with chunks: a deposed leader's may extend beyond its
+        // successor's.
+        let (mut chunks, mut remaining) = (Vec::new(), 2);
+        while remaining > 0
+            && let Some(dir) = dirs.pop()
+        {
+            let listed = self.chunks(&dir).await?;
+            remaining -= usize::from(!listed.is_empty());
+            chunks.extend(listed);
+        }
         for batch in wanted.chunks(LIST_CONCURRENCY) {
             let listings: Vec<_> = batch.iter().map(|dir| self.chunks(dir)).collect();
             chunks.extend(try_join_all(listings).await?.into_iter().flatten());

@@ -1,16 +1,18 @@
 //! A member's data directory, locked by one process and bound to one member of one cluster.
 
 mod bootstrap;
+mod conversion;
 mod history;
+mod layout;
 mod quarantine;
 mod records;
 mod recovery;
 mod restore;
 
 use std::{
-    fs::{DirBuilder, File, OpenOptions},
+    fs::{File, OpenOptions},
     io,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
@@ -24,9 +26,14 @@ use crate::{
     types::{ClusterId, Format, Identity, MemberId},
 };
 
+pub use conversion::{convert, locate};
+pub use layout::{
+    ADOPTION_FILE, ETCD_WAL_DIR, RELEASE_GUARD, begin_adoption, has_etcd_data, has_etcd_log,
+    is_adopted, is_segment, member_dir,
+};
 pub use quarantine::{
-    Removal, count_quarantined, excluded_data, former_data, has_former_data, is_quarantined,
-    quarantine, set_aside_removed,
+    DirState, Removal, count_quarantined, excluded_data, former_data, has_former_data,
+    is_quarantined, quarantine, set_aside_removed,
 };
 pub use records::IdentityFile;
 pub use recovery::find_abandoned;
@@ -45,9 +52,20 @@ const WITNESS_FORMAT: u32 = 2;
 /// Identifies the directory. Its JSON keys are part of the on-disk format and must not change.
 const IDENTITY_FILE: &str = "orrery.json";
 const LOCK_FILE: &str = "lock";
+const STATE_DIR: &str = "state";
+const SNAPSHOTS_DIR: &str = "snapshots";
+
+/// The Raft log, or a link to it.
+pub const LOG_DIR: &str = "log";
 
 /// The wrapped data keys. Exists only while files may be encrypted.
 pub const KEYS_FILE: &str = "keys.json";
+
+/// Names the owner of a `--wal-dir`; see [`DataDir::wal_owner`].
+pub const WAL_OWNER_FILE: &str = "member";
+
+/// The certificates of `--auto-tls`. As with etcd, they are outside the `member` directory.
+pub const FIXTURES_DIR: &str = "fixtures";
 
 /// etcd's files, after adoption.
 pub const ETCD_FILES_DIR: &str = "etcd-before-orrery";
@@ -59,10 +77,12 @@ pub const ADOPTED_LOG_DIR: &str = "orrery";
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
+    /// The `member` directory in `path`.
+    member: PathBuf,
     meta: Metadata,
     file: IdentityFile,
     keys: Keyring,
-    _lock: Flock<File>,
+    lock: Flock<File>,
 }
 
 /// Contents of the identity file.
@@ -82,6 +102,12 @@ struct Metadata {
     /// `None` until the member has learned its cluster and member ids.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Ids>,
+    /// Whether the member has created its store and its log, which must then exist.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_started: bool,
+    /// Whether a restore has created the store, which must then exist before the first start too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_restored: bool,
     /// The last advertised URLs from the flags, if recorded. The membership list supersedes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     advertised: Vec<String>,
@@ -117,6 +143,24 @@ pub enum Error {
         path = .0.display()
     )]
     EtcdData(PathBuf),
+    #[error(
+        "--data-dir {path} is the member directory of a data directory; pass its parent, in which \
+         it must have the name `member`",
+        path = .0.display()
+    )]
+    MemberDir(PathBuf),
+    #[error(
+        "--data-dir {path} has two members: one in member/, and one of an earlier release in \
+         {IDENTITY_FILE}, log/ and state/; move one of them away",
+        path = .0.display()
+    )]
+    TwoMembers(PathBuf),
+    #[error(
+        "--data-dir {path} has a log or a store, but member/{IDENTITY_FILE} is missing; put it \
+         back, or replace the member",
+        path = .0.display()
+    )]
+    IdentityMissing(PathBuf),
     /// Matches etcdutl's message.
     #[error("data-dir {0:?} not empty or could not be read")]
     NotEmpty(PathBuf),
@@ -164,28 +208,34 @@ pub struct Token<'a> {
 }
 
 impl DataDir {
-    /// Opens and locks the directory, creating it with mode 0700 if needed.
+    /// Opens and locks the directory, creating it with mode 0700 or converting it if needed.
     ///
     /// # Errors
     /// Fails if the directory is in use or incompatible. A rejected directory is left unmodified.
     pub fn open(path: &Path, token: Token<'_>) -> Result<DataDir, Error> {
         let io_err = |error| Error::Io { path: path.to_owned(), error };
-        reject_etcd_dir(path)?;
-        restore::reject_incomplete(path)?;
-        check_token(path, token)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_err)?;
-        let lock = lock_dir(path)?;
+        layout::reject_foreign(path)?;
+        convert(path, token)?;
+        let member = member_dir(path);
+        restore::reject_incomplete(path, &member)?;
+        if check_token(path, &member, token)?.is_none() && layout::has_data(&member) {
+            return Err(Error::IdentityMissing(path.to_owned()));
+        }
+        layout::create(&member).map_err(io_err)?;
+        let lock = lock_dir(path, &member)?;
         // Check again under the lock: another process may have just created the identity file.
-        let meta = match check_token(path, token)? {
+        let meta = match check_token(path, &member, token)? {
             Some(meta) => meta,
             None => {
                 let meta = Metadata::new(token.value);
-                write(path, &meta).map_err(io_err)?;
+                write(&member, &meta).map_err(io_err)?;
+                sync_parent(path).map_err(io_err)?;
                 meta
             }
         };
         let file = IdentityFile::new(path.to_owned(), &meta);
-        Ok(DataDir { path: path.to_owned(), meta, file, keys: Keyring::default(), _lock: lock })
+        let path = path.to_owned();
+        Ok(DataDir { path, member, meta, file, keys: Keyring::default(), lock })
     }
 
     /// Sets the keys with which the log and the store are opened.
@@ -204,41 +254,75 @@ impl DataDir {
         matches!(read(path), Ok(Some(Metadata { member: Some(_), .. })))
     }
 
+    /// Returns whether a member has ever opened the data directory `path`, and not been deleted.
+    pub fn exists(path: &Path) -> bool {
+        locate(path).join(IDENTITY_FILE).exists()
+    }
+
+    /// Returns the value of `--data-dir`.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
+    /// Returns the directory with all of the member's files.
+    pub fn member(&self) -> &Path {
+        &self.member
+    }
+
     /// Returns the Raft log directory.
     pub fn log(&self) -> PathBuf {
-        log_dir(&self.path)
+        log_dir(&self.member)
     }
 
     /// Returns the RocksDB directory.
     pub fn state(&self) -> PathBuf {
-        state_dir(&self.path)
+        state_dir(&self.member)
     }
 
-    /// Returns the directory for incoming and outgoing snapshots.
+    /// Returns the directory for temporary stores and snapshots.
     pub fn snapshots(&self) -> PathBuf {
-        self.path.join("snapshots")
+        self.member.join(SNAPSHOTS_DIR)
     }
 
-    /// Restricts all paths that hold keys or values to the owner; earlier releases relied on the
-    /// umask. The data directory itself keeps its mode, because it may be a shared mount point.
+    /// Restricts all paths that hold keys or values to the owner; earlier releases and copies rely
+    /// on the umask. The data directory keeps its mode, because it may be a shared mount point.
     ///
     /// # Errors
     /// Returns the first path whose mode cannot be changed, after processing all others.
     pub fn make_private(&self) -> Result<(), (PathBuf, io::Error)> {
-        let entries = std::fs::read_dir(&self.path).into_iter().flatten().flatten();
-        let quarantined = entries.filter(|entry| is_quarantined(&entry.file_name()));
-        let live = [self.log(), self.state(), self.snapshots()].into_iter();
-        let paths = live.chain(quarantined.map(|entry| entry.path()));
+        let paths = [self.member.clone(), self.log()].into_iter().chain(former_data(&self.path));
         paths.map(|path| permissions::make_private(&path)).fold(Ok(()), Result::and)
+    }
+
+    /// Returns whether the member has created its store and its log.
+    pub fn has_started(&self) -> bool {
+        self.meta.has_started
+    }
+
+    /// Returns whether the member or a restore has created the store.
+    pub fn needs_store(&self) -> bool {
+        self.meta.has_started || self.meta.is_restored
+    }
+
+    /// Durably records that the store and the log exist, so that their loss is noticed.
+    ///
+    /// # Errors
+    /// Fails if the identity file cannot be written.
+    pub fn set_started(&mut self) -> Result<(), Error> {
+        if self.has_started() {
+            return Ok(());
+        }
+        self.persist(Metadata { has_started: true, ..self.meta.clone() })
     }
 
     /// Returns the random number generated with the directory. It changes if the data is recreated.
     pub fn incarnation(&self) -> u64 {
         self.meta.incarnation
+    }
+
+    /// Returns the content of the [`WAL_OWNER_FILE`] in this member's `--wal-dir`.
+    pub fn wal_owner(&self) -> String {
+        self.meta.wal_owner()
     }
 
     /// Returns a handle for updating the identity file at runtime.
@@ -295,6 +379,15 @@ impl Metadata {
         Metadata { format: MEMBER_FORMAT, incarnation: rand::random(), token, ..Self::default() }
     }
 
+    fn wal_owner(&self) -> String {
+        format!("{:016x}\n", self.incarnation)
+    }
+
+    /// Durably marks the log directory `dir` as this member's.
+    fn claim_log(&self, dir: &Path) -> io::Result<()> {
+        crate::fs::write_atomic(&dir.join(WAL_OWNER_FILE), self.wal_owner(), 0o600)
+    }
+
     fn identity(&self) -> Option<Identity> {
         let next = self.recovering.map(|next| next.cluster_id);
         self.member.map(|ids| Identity {
@@ -304,36 +397,19 @@ impl Metadata {
     }
 }
 
-/// Returns the RocksDB directory of the data directory `path`.
-pub fn state_dir(path: &Path) -> PathBuf {
-    path.join("state")
+/// Returns the RocksDB directory in the `member` directory.
+pub fn state_dir(member: &Path) -> PathBuf {
+    member.join(STATE_DIR)
 }
 
-/// Returns the path of the Raft log in the data directory `path`. It is a link to any `--wal-dir`.
-pub fn log_dir(path: &Path) -> PathBuf {
-    path.join("log")
+/// Returns the path of the Raft log in the `member` directory. It is a link to any `--wal-dir`.
+pub fn log_dir(member: &Path) -> PathBuf {
+    member.join(LOG_DIR)
 }
 
-/// Returns true if `dir` contains etcd WAL files.
-pub fn has_etcd_log(dir: &Path) -> bool {
-    let mut files = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))
-}
-
-/// Rejects an etcd data directory. etcd keeps its store in `member/snap/db` and its WAL in
-/// `member/wal`, which may instead hold our own log because of `--wal-dir`.
-fn reject_etcd_dir(path: &Path) -> Result<(), Error> {
-    let member = path.join("member");
-    let has_store = |dir: &Path| dir.join("snap/db").exists();
-    if has_etcd_log(&member.join("wal")) || has_store(&member) || has_store(path) {
-        return Err(Error::EtcdData(path.to_owned()));
-    }
-    Ok(())
-}
-
-/// Reads the identity file, if any, and verifies an explicitly set token against it.
-fn check_token(path: &Path, token: Token<'_>) -> Result<Option<Metadata>, Error> {
-    let Some(meta) = read(path)? else { return Ok(None) };
+/// Reads the identity file in `dir`, if any, and verifies an explicitly set token against it.
+fn check_token(path: &Path, dir: &Path, token: Token<'_>) -> Result<Option<Metadata>, Error> {
+    let Some(meta) = read_in(path, dir)? else { return Ok(None) };
     if token.is_set && token.value != meta.token {
         let given = token.value.to_owned();
         return Err(Error::TokenMismatch { path: path.to_owned(), found: meta.token, given });
@@ -341,14 +417,20 @@ fn check_token(path: &Path, token: Token<'_>) -> Result<Option<Metadata>, Error>
     Ok(Some(meta))
 }
 
+/// Reads the identity file of the data directory `path`, in either layout.
 fn read(path: &Path) -> Result<Option<Metadata>, Error> {
+    read_in(path, &locate(path))
+}
+
+/// Reads the identity file in `dir`. Errors name the data directory `path`.
+fn read_in(path: &Path, dir: &Path) -> Result<Option<Metadata>, Error> {
     /// The only field guaranteed to exist in a newer release's file.
     #[derive(Deserialize)]
     struct FormatOnly {
         format: u64,
     }
 
-    let text = match std::fs::read_to_string(path.join(IDENTITY_FILE)) {
+    let text = match std::fs::read_to_string(dir.join(IDENTITY_FILE)) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(Error::Io { path: path.to_owned(), error }),
@@ -365,20 +447,24 @@ fn read(path: &Path) -> Result<Option<Metadata>, Error> {
 /// Atomically replaces the identity file.
 fn write(dir: &Path, meta: &Metadata) -> io::Result<()> {
     let text = serde_json::to_string_pretty(meta)? + "\n";
-    crate::fs::write_atomic(&dir.join(IDENTITY_FILE), text, 0o600)?;
-    // The directory itself may be new, so sync its parent too.
+    crate::fs::write_atomic(&dir.join(IDENTITY_FILE), text, 0o600)
+}
+
+/// Makes the name of a directory durable, which may be new.
+fn sync_parent(dir: &Path) -> io::Result<()> {
     match dir.canonicalize()?.parent() {
         Some(parent) => File::open(parent)?.sync_all(),
         None => Ok(()),
     }
 }
 
-/// Locks the directory with `flock`, which the kernel releases however the process exits.
-fn lock_dir(path: &Path) -> Result<Flock<File>, Error> {
+/// Locks `dir` with `flock`, which the kernel releases however the process exits. Errors name the
+/// data directory `path`.
+fn lock_dir(path: &Path, dir: &Path) -> Result<Flock<File>, Error> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
     let io_err = |error| Error::Io { path: path.to_owned(), error };
-    let file = options.open(path.join(LOCK_FILE)).map_err(io_err)?;
+    let file = options.open(dir.join(LOCK_FILE)).map_err(io_err)?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| match error {
         nix::errno::Errno::EWOULDBLOCK => Error::InUse(path.to_owned()),
         error => io_err(error.into()),

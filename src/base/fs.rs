@@ -1,11 +1,13 @@
-//! File access: atomic replacement, positioned reads and detection of stalled disks.
+//! File access: atomic replacement, positioned reads, pinned paths and detection of stalled disks.
 
 mod atomic;
+mod pinned;
 pub mod stall;
 
 use std::{fs, io, os::unix::fs::FileExt, path::Path};
 
 pub use atomic::{AtomicFile, IfExists, write_atomic, write_keeping_access};
+pub use pinned::{PinnedPath, unpin};
 
 /// Attempts of [`remove_busy_dir`].
 const REMOVE_ATTEMPTS: usize = 100;
@@ -41,4 +43,15 @@ pub fn io_message(error: &io::Error) -> String {
 pub fn remove_busy_dir(path: &Path) -> bool {
     (0..REMOVE_ATTEMPTS)
         .any(|_| fs::remove_dir_all(path).is_ok() || matches!(path.try_exists(), Ok(false)))
+}
+
+/// Takes a missing file for success, in an operation that has nothing to do without it.
+///
+/// # Errors
+/// Returns any other error of `result`.
+pub fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }

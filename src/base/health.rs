@@ -4,6 +4,7 @@ mod certificates;
 mod cluster;
 mod code;
 mod features;
+mod history;
 mod identity;
 mod network;
 mod progress;
@@ -26,6 +27,11 @@ use crate::proto::{
     connect::{CertificateEnd, ClusterReport},
     diagnosis::{DiagnoseResponse, MemberReport, PrefixQuotaUse},
 };
+
+/// Why a member may refuse diagnosis and recovery after its upgrade from 0.3.0 or earlier.
+pub const UNCONFIRMED_ACCESS: &str = "users or roles changed just before this member's upgrade, so \
+    it cannot check its callers without a quorum; start the other members, or restart this one \
+    with --force-new-cluster";
 
 /// Everything that is known about a cluster at one time.
 #[derive(Clone, Debug, Default)]
@@ -69,7 +75,8 @@ pub struct Finding {
     pub severity: Severity,
     pub code: Code,
     pub message: String,
-    /// What to do. Commands are in backquotes.
+    /// What to do. Commands are in backquotes, and each name in them has passed
+    /// [`crate::types::shell::quote`].
     pub fix: String,
 }
 
@@ -91,6 +98,8 @@ pub struct Assessment {
     pub cluster_id: Option<String>,
     pub revision: i64,
     pub write_region: Option<String>,
+    /// The name of the read mode. `None` unless a member reports it.
+    pub read_mode: Option<&'static str>,
     pub wanted: Vec<String>,
     pub members: Vec<MemberRow>,
     /// The backup's URL and the leader's status of it.
@@ -120,6 +129,7 @@ impl Observation {
             quorum::check,
             progress::check,
             network::check,
+            history::check,
             certificates::check,
             restarts::check,
             resources::check,
@@ -143,6 +153,8 @@ impl Observation {
             cluster_id: reference.map(|report| format!("{:x}", report.cluster_id)),
             revision: reference.map_or(0, |report| report.revision),
             write_region: cluster.write_region().map(str::to_owned),
+            read_mode: reference
+                .and_then(|report| Some(report.care.as_ref()?.reads.as_ref()?.mode().name())),
             wanted: reference.map(|report| report.wanted.clone()).unwrap_or_default(),
             members: cluster.rows(),
             backup: features::backup(&cluster),
@@ -162,14 +174,16 @@ impl Assessment {
         }
     }
 
-    /// Says in one sentence how many more members may fail.
-    pub fn tolerance_sentence(&self) -> String {
-        match self.failure_tolerance {
+    /// Says in one sentence how many more members may fail. Returns `None` if the cluster has a
+    /// quorum and does not serve, since its spare members are then of no use.
+    pub fn tolerance_sentence(&self) -> Option<String> {
+        Some(match self.failure_tolerance {
             None => "No quorum is confirmed.".to_owned(),
+            Some(_) if self.verdict == Verdict::NotServing => return None,
             Some(0) => "No further member may fail.".to_owned(),
             Some(1) => "1 more member may fail.".to_owned(),
             Some(count) => format!("{count} more members may fail."),
-        }
+        })
     }
 }
 

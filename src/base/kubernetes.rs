@@ -1,153 +1,132 @@
-//! Human-readable rendering of values. Decodes Kubernetes objects and always redacts Secret data.
+//! Shows keys and values to people. Text is shown as stored, and only binary values are decoded.
+//! The data of Kubernetes Secrets is always hidden.
 
 mod diff;
+mod object;
 mod protobuf;
+mod range_allocation;
+mod secret;
+mod text;
 
-use serde_json::Value;
+use std::borrow::Cow;
 
-pub use diff::{diff, whole_diff, whole_field};
+use serde::Deserialize;
 
-/// Key prefix of Kubernetes Secrets.
-const SECRETS_PREFIX: &[u8] = b"/registry/secrets/";
+pub use diff::{Block, Tag, diff, version_diff};
+pub use object::{ENCRYPTED_PREFIX, Object};
+pub use range_allocation::RangeAllocation;
+pub use text::{Span, escape, is_invisible, key, quote, spans, unquote};
 
-/// The Secret fields that are safe to show. Annotations are excluded: they may copy the data.
-const SAFE_SECRET_FIELDS: [&str; 9] = [
-    "apiVersion",
-    "kind",
-    "type",
-    "metadata.name",
-    "metadata.namespace",
-    "metadata.uid",
-    "metadata.creationTimestamp",
-    "metadata.deletionTimestamp",
-    "metadata.labels",
-];
+/// Larger binary values are shown by size and checksum.
+const BINARY_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum number of characters kept by [`truncate`].
-const DISPLAY_CHARS_MAX: usize = 200;
+/// One value within a decoded object.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Field {
+    /// For example `spec.containers[0].image`.
+    path: String,
+    /// The path without indexes: `spec.containers[].image`.
+    pattern: String,
+    /// The number of list items that begin with this field.
+    items_begun: usize,
+    value: String,
+}
 
-/// Pairs of field path, such as `spec.containers[0].image`, and value. An unstructured value is a
-/// single field with an empty path.
-pub type Fields = Vec<(String, String)>;
+/// The form in which a value is shown.
+enum Content<'a> {
+    Text(Cow<'a, str>),
+    Fields(Vec<Field>),
+    /// Fields that still have their data, and must pass through [`secret::redact`].
+    Secret(Vec<Field>),
+}
 
-/// Decodes a stored value into fields.
-pub fn fields(key: &[u8], value: &[u8]) -> Fields {
-    let opaque = |text: String| vec![(String::new(), text)];
-    if value.starts_with(b"k8s:enc:") {
-        return opaque(format!("({} bytes, encrypted by the API server)", value.len()));
+impl Content<'_> {
+    fn new<'a>(key: &[u8], value: &'a [u8]) -> Content<'a> {
+        if value.starts_with(ENCRYPTED_PREFIX) {
+            let text = format!("({} bytes, encrypted by the API server)", value.len());
+            return Content::Text(text.into());
+        }
+        let has_secret_key = key.starts_with(secret::KEY_PREFIX);
+        match Object::parse(value) {
+            Some(object) if has_secret_key || object.is_secret() => {
+                Content::Secret(object.into_fields())
+            }
+            None if has_secret_key => Content::Text(secret::HIDDEN.into()),
+            Some(object) if object.is_binary() => Content::Fields(object.into_fields()),
+            // An object that cannot be decoded may be a Secret.
+            _ if value.starts_with(protobuf::MAGIC) => Content::Text(checksum(value).into()),
+            _ => Content::Text(as_text(value).map_or_else(|| binary(value).into(), Cow::from)),
+        }
     }
-    let mut fields = protobuf::fields(value).or_else(|| parse_json(value));
-    let is_secret = |fields: &Fields| {
-        (field(fields, "apiVersion"), field(fields, "kind")) == (Some("v1"), Some("Secret"))
-    };
-    if key.starts_with(SECRETS_PREFIX) || fields.as_ref().is_some_and(is_secret) {
-        fields = Some(fields.map_or_else(|| opaque("(hidden)".to_owned()), redact));
+
+    fn into_text(self) -> String {
+        let join = |fields: &[Field]| Vec::from_iter(fields.iter().map(Field::text)).join("\n");
+        match self {
+            Content::Text(text) => text.into_owned(),
+            Content::Fields(fields) => join(&fields),
+            Content::Secret(fields) => join(&secret::redact(&fields, &[])),
+        }
     }
-    fields.unwrap_or_else(|| opaque(text(value)))
+}
+
+impl Field {
+    fn text(&self) -> String {
+        match self.value.as_str() {
+            "" => format!("{}: \"\"", self.path),
+            lines if lines.contains('\n') => {
+                format!("{}:\n  {}", self.path, lines.replace('\n', "\n  "))
+            }
+            line => format!("{}: {line}", self.path),
+        }
+    }
+}
+
+/// Returns the whole value as text, whose size is linear in that of the value. Show it through
+/// [`spans`].
+pub fn value(key: &[u8], value: &[u8]) -> String {
+    Content::new(key, value).into_text()
 }
 
 /// Returns the field manager that changed an object last, such as `kubectl-edit`.
 pub fn manager(value: &[u8]) -> Option<String> {
+    // Only these fields are kept, so the rest of a large value takes no memory.
+    #[derive(Deserialize)]
+    struct Managed {
+        metadata: Metadata,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Metadata {
+        managed_fields: Vec<Entry>,
+    }
+    #[derive(Deserialize)]
+    struct Entry {
+        time: Option<String>,
+        manager: Option<String>,
+    }
+
     protobuf::manager(value).or_else(|| {
-        let object: Value = serde_json::from_slice(value).ok()?;
-        let entries = object["metadata"]["managedFields"].as_array()?;
+        let object: Managed = serde_json::from_slice(value).ok()?;
         // The times are in UTC, so they sort as text.
-        let latest = entries.iter().max_by_key(|entry| entry["time"].as_str())?;
-        Some(latest["manager"].as_str()?.to_owned())
+        object.metadata.managed_fields.into_iter().max_by(|a, b| a.time.cmp(&b.time))?.manager
     })
 }
 
-/// Returns the value of the field at `path`.
-pub fn field<'a>(fields: &'a Fields, path: &str) -> Option<&'a str> {
-    fields.iter().find(|(name, _)| name == path).map(|(_, value)| value.as_str())
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
 }
 
-/// Formats a field as one line.
-pub fn format_field((path, value): &(String, String)) -> String {
-    match path.as_str() {
-        "" => truncate(value),
-        path => format!("{}: {}", truncate(path), truncate(value)),
+fn binary(bytes: &[u8]) -> String {
+    if bytes.len() > BINARY_BYTES_MAX {
+        return checksum(bytes);
     }
+    let lines = bytes.split_inclusive(|byte| *byte == b'\n');
+    let lines: String = lines.map(|line| format!("\n{}", line.escape_ascii())).collect();
+    format!("(binary, with backslash escapes){lines}")
 }
 
-/// Formats a key as one line, escaping terminal control characters. Distinct keys differ.
-pub fn key(key: &[u8]) -> String {
-    str::from_utf8(key)
-        .map_or_else(|_| key.escape_ascii().to_string(), |text| escape(&text.replace('\\', r"\\")))
-}
-
-fn truncate(text: &str) -> String {
-    match text.char_indices().nth(DISPLAY_CHARS_MAX) {
-        Some((end, _)) => format!("{}… ({} bytes)", escape(&text[..end]), text.len()),
-        None => escape(text),
-    }
-}
-
-/// Escapes control characters, and those that are invisible or change the direction of text.
-pub fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '\u{ad}'
-            | '\u{61c}'
-            | '\u{200b}'..='\u{200f}'
-            | '\u{2028}'..='\u{202e}'
-            | '\u{2060}'..='\u{206f}'
-            | '\u{feff}' => escaped.extend(c.escape_unicode()),
-            _ if c.is_control() => escaped.extend(c.escape_debug()),
-            _ => escaped.push(c),
-        }
-    }
-    escaped
-}
-
-fn text(bytes: &[u8]) -> String {
-    let binary = |_| format!("({} bytes, CRC32C {:08x})", bytes.len(), crc32c::crc32c(bytes));
-    str::from_utf8(bytes).map_or_else(binary, str::to_owned)
-}
-
-fn redact(fields: Fields) -> Fields {
-    let is_safe = |path: &str| {
-        let is_subpath = |rest: &str| rest.is_empty() || rest.starts_with('.');
-        SAFE_SECRET_FIELDS.iter().any(|safe| path.strip_prefix(safe).is_some_and(is_subpath))
-    };
-    let hide = |(path, value): (String, String)| match is_safe(&path) {
-        true => (path, value),
-        false => (path, "(hidden)".to_owned()),
-    };
-    fields.into_iter().map(hide).collect()
-}
-
-fn parse_json(value: &[u8]) -> Option<Fields> {
-    let object = serde_json::from_slice(value).ok().filter(Value::is_object)?;
-    let mut fields = Fields::new();
-    flatten("", &object, &mut fields);
-    Some(fields).filter(|fields| !fields.is_empty())
-}
-
-fn flatten(path: &str, value: &Value, fields: &mut Fields) {
-    match value {
-        _ if is_omitted(path) => {}
-        Value::Object(items) => {
-            items.iter().for_each(|(name, value)| flatten(&join_path(path, name), value, fields));
-        }
-        Value::Array(items) => {
-            for (i, value) in items.iter().enumerate() {
-                flatten(&format!("{path}[{i}]"), value, fields);
-            }
-        }
-        Value::String(text) => fields.push((path.to_owned(), text.clone())),
-        other => fields.push((path.to_owned(), other.to_string())),
-    }
-}
-
-/// Returns true for `managedFields`, which kubectl also omits.
-fn is_omitted(path: &str) -> bool {
-    path == "metadata.managedFields"
-}
-
-fn join_path(path: &str, name: &str) -> String {
-    if path.is_empty() || name.is_empty() { [path, name].concat() } else { [path, name].join(".") }
+fn checksum(bytes: &[u8]) -> String {
+    format!("({} bytes, CRC32C {:08x})", bytes.len(), crc32c::crc32c(bytes))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub mod mark;
 mod migration;
 mod read_mode_name;
 mod role;
+mod shareable;
 mod shared_event;
 
 pub use codec::Codec;

@@ -1,6 +1,8 @@
 //! Size-limited reads of configuration and credential files. The limit guards against a mistaken
 //! path that points to a database or an endless device.
 
+mod secret;
+
 use std::{
     fs::File,
     io::{self, Read},
@@ -8,6 +10,7 @@ use std::{
 };
 
 use crate::text_encoding;
+pub use secret::{GENERATE_ADVICE, SecretFile, Weakness, is_generated};
 
 const SIZE_MAX_MIB: u64 = 16;
 

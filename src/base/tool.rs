@@ -5,6 +5,7 @@ pub mod failure;
 pub mod password;
 pub mod report;
 pub mod table;
+pub mod terminal;
 
 use std::{
     ffi::OsString,
@@ -93,11 +94,11 @@ pub fn suggestion(error: &clap::Error) -> String {
     similar.map(|name| format!("; did you mean {name:?}?")).unwrap_or_default()
 }
 
-/// Prints a tool's output and returns success, even if stdout is closed.
+/// Prints a tool's output, [escaped](terminal::escape). Returns success, even if stdout is closed.
 pub fn print(text: &str) -> ExitCode {
     use std::io::Write;
     // A closed pipe (`orrery --help | head`) is not a failure.
-    let _ = std::io::stdout().write_all(text.as_bytes());
+    let _ = std::io::stdout().write_all(terminal::escape(text).as_bytes());
     ExitCode::SUCCESS
 }
 
@@ -140,7 +141,7 @@ pub fn confirm(action: &str) -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
         return Err(failed(format!("stdin is not a terminal; pass -y to {action}")));
     }
-    eprint!("Continue? (y/n): ");
+    crate::eprint!("Continue? (y/n): ");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).map_err(failed)?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))

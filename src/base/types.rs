@@ -1,5 +1,7 @@
 //! Core domain types: revisions, ids, key ranges and versions.
 
+pub mod shell;
+
 mod format;
 mod key_kind;
 mod key_range;

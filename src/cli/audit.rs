@@ -21,6 +21,7 @@ use base::{
         print,
         table::{Column, table},
     },
+    types,
 };
 
 /// The error of a member whose status is unknown.
@@ -72,13 +73,16 @@ impl Command {
 
 async fn set(target: &Target, enabled: bool, reads: Option<Vec<Bytes>>) -> Result<String, Failure> {
     let cluster = Cluster::connect(&target.connection).await?;
-    let members = members(&cluster).await?;
+    let (members, noted) = members(&cluster).await?;
     let read_prefixes = reads.unwrap_or_else(|| config(&members).read_prefixes);
     let set = cluster.admin().set_audit(AuditSet { enabled, read_prefixes, unix_ms: 0 }).await;
     let config = set.map_err(|status| match status.code() {
         Code::Unimplemented => failed(UNSUPPORTED),
         _ => rpc_failure(status),
     })?;
+    if enabled && noted < types::Format::AUDIT {
+        eprintln!("Warning: {}.", types::Format::AUDIT.notice());
+    }
     for (name, status) in members.iter().filter(|(_, status)| !status.error.is_empty()) {
         eprintln!("Warning: {name}: {}.", status.error);
     }
@@ -92,7 +96,7 @@ async fn set(target: &Target, enabled: bool, reads: Option<Vec<Bytes>>) -> Resul
 }
 
 async fn status(target: &Target) -> Result<String, Failure> {
-    let members = members(&Cluster::connect(&target.connection).await?).await?;
+    let (members, _) = members(&Cluster::connect(&target.connection).await?).await?;
     let config = config(&members);
     print(&match target.output.format {
         Format::Json => {
@@ -114,8 +118,11 @@ async fn status(target: &Target) -> Result<String, Failure> {
     if problems.is_empty() { Ok(String::new()) } else { Err(failed(problems.join("; "))) }
 }
 
-/// Returns the name and status of every member. One that does not respond has only an error.
-async fn members(cluster: &Cluster) -> Result<Vec<(String, AuditStatus)>, Failure> {
+/// Returns the name and status of every member, and the newest format that all their data requires.
+/// A member that does not respond has only an error.
+async fn members(
+    cluster: &Cluster,
+) -> Result<(Vec<(String, AuditStatus)>, types::Format), Failure> {
     let statuses = cluster.status(Default::default()).await?.unwrap_or_default();
     if statuses.iter().all(|status| status.audit.is_none()) {
         return Err(failed(UNSUPPORTED));
@@ -125,7 +132,8 @@ async fn members(cluster: &Cluster) -> Result<Vec<(String, AuditStatus)>, Failur
         Some(status) => (name, status.audit.clone().unwrap_or_default()),
         None => (name, AuditStatus { error: NO_RESPONSE.to_owned(), ..AuditStatus::default() }),
     });
-    Ok(members.collect())
+    let noted = statuses.iter().map(|status| types::Format::from_wire(status.noted_format)).min();
+    Ok((members.collect(), noted.unwrap_or_default()))
 }
 
 /// Returns the settings according to the member that has applied the most.

@@ -137,6 +137,9 @@ async fn apply(change: CapacitySet, options: &ChangeOptions) -> Result<String, F
         return Err(failed(format!("nothing was changed: {objections}; --force overrides this")));
     }
     response.objections.iter().for_each(|objection| eprintln!("Warning: {objection}."));
+    if response.new_format != 0 {
+        eprintln!("Warning: {}.", types::Format::from_wire(response.new_format).notice());
+    }
     if cluster.initial_status.errors.iter().any(|error| error.contains("NOSPACE")) {
         eprintln!(
             "Warning: a NOSPACE alarm is active. Once there is space, run `etcdctl alarm disarm`."

@@ -7,21 +7,33 @@ use super::{
 };
 use backup::{History, Restore, RestorePlan, RestoreTarget};
 use base::{
-    proto::care::HistoryIdentity,
+    proto::{care::HistoryIdentity, read_mode::ReadMode},
     tool::failure::{Failure, failed},
+    types::Revision,
 };
-use etcd_format::{Bump, ClusterSpec, RestoreResult};
-use storage::{Storage, off_thread};
-use store::membership::history;
+use etcd_format::{Bump, ClusterSpec};
+use key_store::MasterKeys;
+use state_machine::region_policy;
+use storage::{Snapshot, Storage, off_thread};
+use store::membership::{Members, history};
 
 /// What to restore.
 pub(super) struct ClusterRestore {
     pub(super) plan: RestorePlan,
     /// The amount by which the revision rises; 0 also keeps the history uncompacted.
     pub(super) bump: u64,
+    /// See [`History::was_encrypted`].
+    pub(super) was_encrypted: Option<bool>,
     /// The values of the same names in the new history's identity.
     parent_end: u64,
     backup_ends: u64,
+}
+
+/// The first state of the new cluster.
+pub(super) struct Outcome {
+    pub(super) revision: Revision,
+    /// What the old cluster had, and the new one lacks.
+    pub(super) warnings: Vec<String>,
 }
 
 impl ClusterRestore {
@@ -57,11 +69,35 @@ impl ClusterRestore {
         let revision = plan.lowest_revision();
         let (parent_end, backup_ends) = (history.newest.last, History::ends_digest(all));
         Ok(ClusterRestore {
+            was_encrypted: history.was_encrypted(&plan).await.map_err(failed)?,
             plan,
             bump: History::revision_bump(all, revision),
             parent_end,
             backup_ends,
         })
+    }
+
+    /// Checks that a data directory with `masters` is as protected as the old cluster's, unless
+    /// `--encrypt-with=none` says otherwise. Returns a warning if the backup does not tell.
+    ///
+    /// # Errors
+    /// Fails if an encrypted cluster would be restored in plaintext.
+    pub(super) fn check_encryption(
+        &self,
+        masters: &MasterKeys,
+    ) -> Result<Option<&'static str>, Failure> {
+        match self.was_encrypted {
+            _ if masters.wrap_with.is_some() || masters.is_plaintext_chosen => Ok(None),
+            Some(false) => Ok(None),
+            Some(true) => Err(failed(
+                "the backup is of an encrypted cluster; set --encryption-key-file or \
+                 --encryption-kms, or --encrypt-with=none to restore it in plaintext",
+            )),
+            None => Ok(Some(
+                "restoring in plaintext; the release that wrote the backup did not record whether \
+                 the cluster was encrypted",
+            )),
+        }
     }
 
     /// Replaces the contents of `storage` with the planned state.
@@ -80,18 +116,32 @@ impl ClusterRestore {
         &self,
         storage: &Storage,
         spec: ClusterSpec,
-    ) -> Result<RestoreResult, Failure> {
+    ) -> Result<Outcome, Failure> {
         let (storage, bump) = (storage.clone(), (self.bump > 0).then_some(Bump(self.bump)));
         let ClusterRestore { parent_end, backup_ends, .. } = *self;
         let reset = move || {
+            let mut warnings = dropped_settings(&storage.snapshot())?;
             let result = etcd_format::reset_cluster(&storage, bump, &spec)?;
+            warnings.extend(result.warnings());
             let snapshot = storage.snapshot();
             let (mut batch, identity) = (snapshot.batch(), history::read(&snapshot)?);
             history::put(&mut batch, &HistoryIdentity { parent_end, backup_ends, ..identity });
             batch.write()?;
             storage.flush()?;
-            Ok::<_, etcd_format::Error>(result)
+            Ok::<_, etcd_format::Error>(Outcome { revision: result.revision, warnings })
         };
         off_thread(reset).await.map_err(failed)
     }
+}
+
+/// Describes the settings in `snapshot` that depend on the old members' clocks and locations.
+fn dropped_settings(snapshot: &Snapshot) -> Result<Vec<String>, storage::Error> {
+    let mode = Some(Members::read(snapshot)?.read_mode).filter(|mode| *mode != ReadMode::ReadIndex);
+    let mode = mode.map(ReadMode::name).map(|name| {
+        format!("the read mode is not restored; set it again with `orrery read-mode set {name}`")
+    });
+    let policy = region_policy::read(snapshot)?.map(|_| {
+        "the region policy is not restored; set it again with `orrery region configure`".to_owned()
+    });
+    Ok(mode.into_iter().chain(policy).collect())
 }

@@ -46,7 +46,7 @@ pub use url::{Address, ListenUrl, Location, Url};
 pub use warning::Warning;
 
 use backup::CloudEnv;
-use base::{network::Proxies, telemetry, tls};
+use base::{data_dir::Token, network::Proxies, telemetry, tls};
 use member::{CorruptionConfig, TimingPolicy, auto_compaction::Retention};
 use settings::Settings;
 use store::membership::Labels;
@@ -120,6 +120,11 @@ pub enum ClusterState {
 }
 
 impl Config {
+    /// Returns `--initial-cluster-token`, for a comparison with the data directory.
+    pub fn token(&self) -> Token<'_> {
+        Token { value: &self.initial.token, is_set: self.token_is_set }
+    }
+
     /// Parses `arguments`, which exclude the binary name, and the process environment.
     pub fn from_args(
         arguments: impl IntoIterator<Item = std::ffi::OsString>,
@@ -142,10 +147,17 @@ impl Config {
                 let (mut config, warnings) = validate::check(raw)?;
                 let stores = config.admin.backup.iter_mut().chain(&mut config.admin.restore_from);
                 stores.for_each(|store| store.env = env.clone());
+                let data_dirs = [&config.data_dir].into_iter().chain(&config.wal_dir);
+                config.admin.master_keys.data_dirs = data_dirs.cloned().collect();
                 Ok(Action::Serve(Box::new(Config { proxies, ..config }), warnings))
             }
         }
     }
+}
+
+/// Returns the socket of the service manager, if that expects notifications.
+pub(crate) fn notify_socket() -> Option<std::ffi::OsString> {
+    std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty())
 }
 
 #[cfg(test)]

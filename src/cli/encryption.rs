@@ -60,7 +60,8 @@ pub(super) enum Command {
         target: Target,
     },
     /// Give each member a new data key, and wait until it has rewritten its files and deleted the
-    /// old key. The members keep serving.
+    /// old key. The members keep serving. Exits with status 1 if data that was set aside still has
+    /// an old key.
     Rotate {
         /// Return once the keys are created.
         #[arg(long)]
@@ -108,6 +109,9 @@ impl Command {
         });
         if problems.is_empty() {
             problems.extend(members.iter().flat_map(MemberState::problems));
+        }
+        if problems.is_empty() && matches!(self, Command::Rotate { no_wait: false, .. }) {
+            problems.extend(members.iter().flat_map(MemberState::unrotated_data));
         }
         if problems.is_empty() { Ok(String::new()) } else { Err(failed(problems.join("; "))) }
     }
@@ -177,10 +181,16 @@ impl MemberState {
     fn problems(&self) -> impl Iterator<Item = String> {
         let silence = if self.has_responded { "" } else { "no response" };
         let errors = [silence, &self.status.master_key_error, &self.status.rewrite_error];
-        errors
-            .into_iter()
-            .filter(|error| !error.is_empty())
-            .map(|error| format!("{}: {error}", self.name))
+        let errors = errors.into_iter().chain(self.status.former_key_errors.iter().map(|e| &**e));
+        errors.filter(|error| !error.is_empty()).map(|error| format!("{}: {error}", self.name))
+    }
+
+    /// Names the data that a rotation has not rewritten.
+    fn unrotated_data(&self) -> impl Iterator<Item = String> {
+        self.status.former_dirs.iter().map(|dir| {
+            let name = &self.name;
+            format!("{name} has a new data key, but {dir} keeps an old one; delete or move it")
+        })
     }
 
     /// Returns a row for each key, the newest first, and one for the files without a key.
@@ -215,6 +225,7 @@ impl MemberState {
             "plaintextBytes": status.plaintext_bytes, "plaintextDirs": status.plaintext_dirs,
             "masterKeyError": status.master_key_error, "rewriteError": status.rewrite_error,
             "weakMasterKey": status.weak_master_key,
+            "formerDirs": status.former_dirs, "formerKeyErrors": status.former_key_errors,
         })
     }
 }

@@ -8,16 +8,12 @@ use super::snapshot::{self, Offline, Output};
 use api::grpc::version;
 use base::{
     data_dir::DataDir,
-    telemetry,
     tool::{
         Invocation,
         failure::{self, Exit, Failure, failed},
         parse,
     },
 };
-
-const NOT_FOR_ETCD: &str = "this etcdutl is Orrery's, and has created a data directory for \
-    Orrery. etcd would start with an empty store there; for etcd, use etcd's own etcdutl";
 
 /// etcdutl-compatible commands for data directories and snapshot files.
 #[derive(Debug, Parser)]
@@ -85,11 +81,6 @@ pub fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
 fn execute(args: Arguments) -> Result<String, Failure> {
     let Arguments { output, command, timeout: _ } = args;
     match command {
-        Command::Snapshot(offline @ Offline::Restore(_)) => {
-            // The name suggests etcd's tool, and etcd ignores files that it does not know.
-            let warn = |_: &String| eprintln!("{}\twarn\t{NOT_FOR_ETCD}", telemetry::now());
-            offline.run(&output).inspect(warn)
-        }
         Command::Snapshot(offline) => offline.run(&output),
         Command::Hashkv { files, rev } => match files.as_slice() {
             [file] => snapshot::hash_kv(file, rev, &output),
@@ -133,7 +124,8 @@ fn check_data_dir(command: &str, data_dir: &str) -> Result<(), Failure> {
     if etcd_format::find(path).is_some() {
         return Err(failed(format!(
             "{data_dir} holds etcd data, which Orrery never modifies; {command} it with etcd's \
-             own etcdutl, or import it with `etcdutl snapshot restore {data_dir} --data-dir NEW`"
+             own etcdutl, or import it with `etcdutl snapshot restore {} --data-dir NEW`",
+            base::types::shell::quote(data_dir)
         )));
     }
     match DataDir::holds_member(path) {

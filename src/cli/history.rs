@@ -21,7 +21,6 @@ use base::{
     proto::{
         audit::AuditRecord,
         care::{HistoryRequest, KeyVersion},
-        etcdserverpb::RangeRequest,
         mark::format_time,
     },
     tool::{
@@ -32,7 +31,7 @@ use base::{
         report::Report,
     },
 };
-use diff::{diff_fields, indent};
+use diff::{indent, lines};
 use reader::{Cluster, RestoredState, Sources, State, StateResolver};
 use state_machine::ApplyResult;
 
@@ -63,11 +62,11 @@ impl Arguments {
         let cluster = self.sources.connect().await?;
         let key = Bytes::from(self.key.clone());
         let (mut versions, compact_rev) = fetch_versions(&cluster, &key).await?;
-        let mut text = String::new();
+        let (mut text, mut older) = (String::new(), None);
         if let Some(start) = self.start_state(&cluster, compact_rev).await? {
-            let req = RangeRequest { key: key.clone(), ..Default::default() };
-            let current = start.range(req).await?.kvs.pop();
+            let current = start.get(&key).await?;
             let first = current.as_ref().map_or(start.revision() + 1, |kv| kv.mod_revision);
+            older = versions.range(..first).next_back().and_then(|(_, older)| older.kv.clone());
             versions = versions.split_off(&first);
             if let Some(kv) = current {
                 versions.entry(first).or_insert(KeyVersion { kv: Some(kv), ..Default::default() });
@@ -80,21 +79,27 @@ impl Arguments {
                     version.record = audit::origin(&rows, *revision).map_err(failed)?;
                 }
             }
-        } else if compact_rev > 0 {
+        } else if compact_rev > 0 && !versions.is_empty() {
             text = format!(
                 "History before revision {compact_rev} is compacted; use --since to read it from a backup.\n"
             );
         }
-        let (key, mut report) = (kubernetes::key(&key), Report::new(self.output.format));
         if versions.is_empty() {
-            text += &format!("{key} has no versions.\n");
+            text += &format!("There is no key {}.\n", kubernetes::quote(&key));
+            if compact_rev > 0 && self.since.is_none() {
+                text += &format!(
+                    "If it was deleted before revision {compact_rev}, --since finds it in a backup.\n"
+                );
+            }
         }
+        let (key, mut report) = (kubernetes::key(&key), Report::new(self.output.format));
         print(&report.fields(text, &json!({ "key": key, "compactRevision": compact_rev })));
         print(&report.list("versions"));
-        let mut prev = None;
+        let mut older = older.as_ref();
         for (revision, version) in &versions {
             let kv = version.kv.as_ref().filter(|kv| kv.version > 0);
-            let lines = kv.map(|_| diff_fields(prev, kv)).unwrap_or_default();
+            let lines =
+                lines(&kv.map(|kv| kubernetes::version_diff(older, kv)).unwrap_or_default());
             let json = || {
                 json!({
                     "revision": revision,
@@ -106,7 +111,7 @@ impl Arguments {
                 })
             };
             print(&report.item(format!("{version}\n{}", indent(&lines)), json));
-            prev = kv;
+            older = kv;
         }
         Ok(String::new())
     }

@@ -1,5 +1,9 @@
 //! Command-line entry point for the server and for the tools that read and write its files.
 
+// Its `eprint!` and `eprintln!` escape control sequences.
+#[macro_use]
+extern crate base;
+
 mod admin;
 mod audit;
 mod backup;

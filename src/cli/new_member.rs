@@ -46,6 +46,12 @@ pub(super) struct NewMember {
     /// Encrypt the new data directory, as the member's flag of this name does.
     #[arg(long, value_name = "URL", env = "ETCD_ENCRYPTION_KMS")]
     encryption_kms: Option<String>,
+
+    /// Source of the master key, as for the member. `none` restores an encrypted cluster's backup
+    /// in plaintext.
+    #[arg(long, value_name = "SOURCE", env = "ETCD_ENCRYPT_WITH", default_value = "auto")]
+    #[arg(value_parser = parse_source)]
+    encrypt_with: String,
 }
 
 impl NewMember {
@@ -56,14 +62,19 @@ impl NewMember {
         }
     }
 
-    /// Creates the empty store of a restore, and its data key if it is to be encrypted.
-    pub(super) async fn create_store(&self, dir: &RestoreDir) -> Result<Storage, Failure> {
+    /// Returns the master keys that the flags name.
+    pub(super) fn master_keys(&self) -> Result<MasterKeys, Failure> {
         let [key_file, kms] = [&self.encryption_key_file, &self.encryption_kms]
             .map(|flag| flag.as_deref().unwrap_or_default());
-        let masters = MasterKeys::from_flags(key_file, kms, "auto").map_err(failed)?;
+        MasterKeys::from_flags(key_file, kms, &self.encrypt_with).map_err(failed)
+    }
+
+    /// Creates the empty store of a restore, and its data key if it is to be encrypted.
+    pub(super) async fn create_store(&self, dir: &RestoreDir) -> Result<Storage, Failure> {
+        let masters = self.master_keys()?;
         let keys = match masters.wrap_with {
             Some(_) => {
-                KeyStore::open(dir.path(), &masters).await.map_err(failed)?.keyring().clone()
+                KeyStore::open(dir.member(), &masters).await.map_err(failed)?.keyring().clone()
             }
             None => Keyring::default(),
         };
@@ -93,4 +104,10 @@ impl NewMember {
         let origin = Origin::Restore { unix_ms: u64::try_from(now.as_millis()).unwrap_or(0) };
         Ok((identity, ClusterSpec { cluster, members: members.clone(), membership, origin }))
     }
+}
+
+/// Parses `--encrypt-with`. As for the member, an empty variable is an unset one.
+fn parse_source(text: &str) -> Result<String, &'static str> {
+    let is_valid = ["", "auto", "key-file", "kms", "none"].contains(&text);
+    is_valid.then(|| text.to_owned()).ok_or("expected auto, key-file, kms or none")
 }

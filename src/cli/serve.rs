@@ -10,12 +10,17 @@ mod exposure;
 mod features;
 pub(crate) mod identity;
 mod listeners;
+mod lost_files;
 mod maintenance;
 mod member;
+mod new_secrets;
 mod peer_dialer;
 mod ports;
 mod preflight;
+mod readmission;
+mod replaced_dir;
 mod restore;
+mod systemd;
 mod unlock;
 mod waiting;
 mod wal_dir;
@@ -24,7 +29,6 @@ mod watchdog;
 use std::{convert::Infallible, net::IpAddr, path::Path, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
-use sd_notify::NotifyState;
 use serde_json::Map;
 use tracing::{info, warn};
 
@@ -38,7 +42,7 @@ use crate::config::{self, Address, Config, ListenUrl, Listeners, Url, Warning};
 use ::member::admin;
 use api::grpc::version::SERVER;
 use base::{
-    data_dir::{DataDir, Token},
+    data_dir::{self, DataDir},
     dependency::output::flush_all,
     encryption::Keyring,
     telemetry::{self, ExportConfig, Exporter},
@@ -96,7 +100,12 @@ fn start(
     }
     let credentials = preflight::check(&config)?;
     let jwt_files = credentials::key_files(&config);
+    let member = data_dir::locate(&config.data_dir);
+    let disks = [member.clone(), data_dir::log_dir(&member)];
+    node::quota::release_ballast_if_full(&disks, config.settings.disk_reserve_bytes);
+    data_dir::convert(&config.data_dir, config.token())?;
     adopt::preserve_etcd_files(&config)?;
+    lost_files::check_wal_dir(&config)?;
     // Reads FAILPOINTS; a no-op except in test builds.
     let _failpoints = fail::FailScenario::setup();
     for (name, action) in fail::list() {
@@ -138,6 +147,7 @@ fn start(
                 return Ok(code);
             }
             ExitAction::Rejoin(removal) => auto_rejoin::set_aside_removed(&config, removal)?,
+            ExitAction::Replace(successor) => readmission::replace(&config, successor)?,
             ExitAction::Restart => info!("restarting as a single-member cluster"),
         }
     }
@@ -151,12 +161,12 @@ fn run_member(
     is_traced: bool,
     watchdog: &Watchdog,
 ) -> Result<ExitAction> {
-    let token = Token { value: &config.initial.token, is_set: config.token_is_set };
     let keyring = keys.as_ref().map(KeyStore::keyring).cloned().unwrap_or_default();
-    let mut data_dir = DataDir::open(&config.data_dir, token)?.with_keys(keyring);
+    let mut data_dir = DataDir::open(&config.data_dir, config.token())?.with_keys(keyring);
     reject_diverged(config, &data_dir)?;
     data_dir.bind_role(config.labels.role())?;
     wal_dir::prepare(&data_dir, adopt::wal_dir(config).as_deref())?;
+    lost_files::check(config, &data_dir)?;
     if let Err((path, error)) = data_dir.make_private() {
         warn!(path = %path.display(), %error, "cannot restrict access to the member's data");
     }
@@ -254,7 +264,7 @@ async fn serve(
         action = stopped => action,
         signal = watchdog.signal() => {
             info!(signal, "received signal; stopping");
-            notify(&[NotifyState::Stopping]);
+            systemd::notify("STOPPING=1");
             server.stop(watchdog).await;
             ExitAction::Exit(ExitCode::SUCCESS)
         }
@@ -313,7 +323,7 @@ async fn supervise(server: &Server, config: &Config) -> ExitAction {
     let ready = async {
         server.ready().await;
         info!("ready to serve client requests");
-        notify(&[NotifyState::Ready]);
+        systemd::notify("READY=1");
         std::future::pending::<Infallible>().await
     };
     let cause = tokio::select! {
@@ -322,11 +332,14 @@ async fn supervise(server: &Server, config: &Config) -> ExitAction {
         cause = server.wait_stopped() => cause,
         never = ready => match never {},
     };
-    handle_stop(cause, server, config)
+    match server.awaited_successor(&cause, config).await {
+        Some(successor) => ExitAction::Replace(successor),
+        None => handle_stop(cause, server, config),
+    }
 }
 
 fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, tls::Error> {
-    let fixtures = data_dir.path().join("fixtures");
+    let fixtures = data_dir.path().join(data_dir::FIXTURES_DIR);
     let files = |listeners: &Listeners, subdir: &str, flags: tls::FlagNames| {
         Ok::<_, tls::Error>(match &listeners.tls {
             tls::Source::None => None,
@@ -373,10 +386,3 @@ fn hosts(listeners: &Listeners) -> Vec<String> {
 
 /// Time allowed for closing connections gracefully after the member has stopped on its own.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Notifies systemd, if the process runs as a `Type=notify` service.
-fn notify(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(state) {
-        warn!(%error, "failed to notify systemd");
-    }
-}

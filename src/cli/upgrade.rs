@@ -238,17 +238,22 @@ impl UpgradeCheck {
         let order: Vec<_> =
             self.restart_order().into_iter().map(RegionMember::display_name).collect();
         let columns = ["MEMBER", "ROLE", "RELEASE", "COMMANDS", "STORE"].map(Column::left);
+        let next = if blockers.is_empty() {
+            let order = order.join(", ");
+            format!(
+                "Restart the members with it, one at a time: {order}. Run this check again after each."
+            )
+        } else {
+            "Restart no member until this check passes.".to_owned()
+        };
         format!(
-            "{}\nThis binary: release {}, commands up to format {}, store format \
-             {}.\n{}{}Restart the members with it, one at a time: {}. Run this check again after \
-             each.\n{}",
+            "{}\nThis binary: release {}, commands up to format {}, store format {}.\n{}{}{next}\n{}",
             table(columns, self.restart_order().into_iter().map(row)),
             env!("CARGO_PKG_VERSION"),
             Format::NEWEST,
             storage::Format::NEWEST as u32,
             list("Blockers", blockers),
             list("Notes", &self.advice()),
-            order.join(", "),
             self.rollback_advice()
         )
     }
@@ -300,10 +305,11 @@ mod tests {
             "b does not report whether it could restart",
             "a has --warp-drive, which",
             "a: --enable-v2 is no longer",
-            "one at a time: b, c, a.",
+            "Restart no member",
             "a has a weak master key",
         ] {
             assert!(report.contains(expected), "{expected}\n{report}");
         }
+        assert!(check.report(&[]).contains("one at a time: b, c, a."));
     }
 }

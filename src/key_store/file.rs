@@ -47,7 +47,7 @@ impl KeyList {
 }
 
 /// Returns whether the member's files in `dir` may include some that are not encrypted.
-pub fn has_plaintext(dir: &Path) -> bool {
+pub(super) fn has_plaintext(dir: &Path) -> bool {
     read(dir).map_or(true, |list| list.has_plaintext)
 }
 

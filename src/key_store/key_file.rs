@@ -3,7 +3,10 @@
 //! A wrapped key is a random salt, followed by the data key in AES-256-GCM under a key that is
 //! derived from the line and the salt.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use tokio::time::timeout;
@@ -12,67 +15,95 @@ use zeroize::Zeroizing;
 use super::{
     Error,
     master::{Base64, MasterKey, Source, WrappedKey},
-    weak,
 };
 use base::{
     dependency::{Dependency, Kind, single_flight::SingleFlight},
     encryption::{DataKey, KEY_BYTES, KeyId, derive, disable_core_dumps, random_bytes},
+    small_file::{GENERATE_ADVICE, SecretFile, Weakness, is_generated},
 };
 
 /// Anything shorter is a password rather than a key, and no key stretching is done.
 const LINE_BYTES_MIN: usize = 24;
-
-const ADVICE: &str = "generate a key with `openssl rand -hex 32`";
 
 /// Time for reading the file. A hung volume has no timeout of its own.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 static READS: SingleFlight<ReadResult> = SingleFlight::new("key-file");
 
-/// The text of a key file, or why it is unreadable.
-type ReadResult = Result<Zeroizing<String>, String>;
+/// The content of a key file, or why it is unreadable.
+type ReadResult = Result<Content, String>;
+
+#[derive(Clone)]
+struct Content {
+    secrets: SecretFile,
+    /// Whether every copy of the data includes the file.
+    is_beside_data: bool,
+}
 
 /// The content of a key file, with at least one key.
 pub(super) struct KeyFile<'a> {
     path: &'a Path,
-    text: Zeroizing<String>,
+    content: Content,
 }
 
 impl KeyFile<'_> {
-    /// Reads a UTF-8 or UTF-16 file. Empty lines, and lines that start with `#`, are ignored.
-    pub(super) async fn read(path: &Path) -> Result<KeyFile<'_>, Error> {
-        let (name, owned) = (format!("the key file {}", path.display()), path.to_owned());
-        let read = READS.run(Dependency::new(Kind::MasterKey, name), move || read_text(&owned));
-        let text = match timeout(READ_TIMEOUT, read).await {
+    /// Reads the file, which protects the data in `data_dirs`.
+    pub(super) async fn read<'a>(
+        path: &'a Path,
+        data_dirs: &[PathBuf],
+    ) -> Result<KeyFile<'a>, Error> {
+        let file = Dependency::new(Kind::MasterKey, format!("the key file {}", path.display()));
+        let (owned, data_dirs) = (path.to_owned(), data_dirs.to_owned());
+        let read = READS.run(file, move || read_content(&owned, &data_dirs));
+        let content = match timeout(READ_TIMEOUT, read).await {
             Ok(result) => result.unwrap_or_else(|error| Err(error.to_string())),
             Err(_) => Err(format!("could not be read within {READ_TIMEOUT:?}")),
         };
-        KeyFile::parse(path, text)
+        KeyFile::parse(path, content)
     }
 
     /// Like [`KeyFile::read`], on this thread and without a timeout.
-    pub(super) fn read_blocking(path: &Path) -> Result<KeyFile<'_>, Error> {
-        KeyFile::parse(path, read_text(path))
+    pub(super) fn read_blocking<'a>(
+        path: &'a Path,
+        data_dirs: &[PathBuf],
+    ) -> Result<KeyFile<'a>, Error> {
+        KeyFile::parse(path, read_content(path, data_dirs))
     }
 
-    fn parse(path: &Path, text: ReadResult) -> Result<KeyFile<'_>, Error> {
-        let invalid = |reason| Error::KeyFile { path: path.to_owned(), reason };
-        let file = KeyFile { path, text: text.map_err(invalid)? };
+    fn parse(path: &Path, content: ReadResult) -> Result<KeyFile<'_>, Error> {
+        let content = content.map_err(|reason| Error::KeyFile { path: path.to_owned(), reason })?;
+        let file = KeyFile { path, content };
         let short = file.keys().position(|key| key.len() < LINE_BYTES_MIN);
-        if let Some((_, error)) = short.zip(file.weakness()) {
-            return Err(error);
-        }
-        match short {
-            Some(index) => Err(invalid(format!("key {} is too short; {ADVICE}", index + 1))),
-            None if file.keys().next().is_none() => Err(invalid(format!("has no key; {ADVICE}"))),
-            None => Ok(file),
-        }
+        let reason = match (file.content.secrets.weakness(), short) {
+            (Some(Weakness::Binary), _) => "not a text file".to_owned(),
+            (Some(Weakness::Empty), _) => "has no key".to_owned(),
+            (_, Some(index)) => format!("key {} is too short", index + 1),
+            (_, None) => return Ok(file),
+        };
+        Err(file.error(format!("{reason}; {GENERATE_ADVICE}")))
     }
 
-    /// Returns an error to report if the first key is evidently not a secret.
+    /// Returns an error to report unless the first key is known to be secret. The other keys only
+    /// unwrap, so they may be weak during a rotation.
     pub(super) fn weakness(&self) -> Option<Error> {
-        let kind = weak::describe(self.keys().next()?)?;
-        Some(self.error(format!("the first line is {kind}, not a secret; {ADVICE}")))
+        (self.content.is_beside_data || !is_generated(self.first()))
+            .then(|| self.any_weakness())
+            .flatten()
+    }
+
+    /// Like [`KeyFile::weakness`], for all keys.
+    pub(super) fn any_weakness(&self) -> Option<Error> {
+        Some(self.error(match self.content.secrets.weakness() {
+            _ if self.content.is_beside_data => {
+                "the file is stored with the data that it protects; move it to another disk".into()
+            }
+            weakness => format!("{}; {GENERATE_ADVICE}", weakness?),
+        }))
+    }
+
+    /// Returns whether `master` is in the file, and is not known to be secret.
+    pub(super) fn has_weak(&self, master: &MasterKey) -> bool {
+        self.keys().any(|key| identify(key) == *master && !is_generated(key))
     }
 
     pub(super) fn current(&self) -> MasterKey {
@@ -112,10 +143,7 @@ impl KeyFile<'_> {
     }
 
     fn keys(&self) -> impl Iterator<Item = &str> {
-        // A file that was joined from several may have a byte order mark on any line.
-        let lines =
-            self.text.split(['\n', '\r']).map(|line| line.trim_start_matches('\u{feff}').trim());
-        lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
+        self.content.secrets.lines()
     }
 
     fn first(&self) -> &str {
@@ -123,12 +151,12 @@ impl KeyFile<'_> {
     }
 }
 
-fn read_text(path: &Path) -> ReadResult {
+fn read_content(path: &Path, data_dirs: &[PathBuf]) -> ReadResult {
     disable_core_dumps();
-    base::small_file::read_text(path).map(Zeroizing::new).map_err(|error| match error.kind() {
-        std::io::ErrorKind::InvalidData => format!("not a text file; {ADVICE}"),
-        _ => base::fs::io_message(&error),
-    })
+    let secrets = SecretFile::read(path).map_err(|error| base::fs::io_message(&error))?;
+    let mut dirs = data_dirs.iter().filter_map(|dir| dir.canonicalize().ok());
+    let is_beside_data = path.canonicalize().is_ok_and(|file| dirs.any(|d| file.starts_with(d)));
+    Ok(Content { secrets, is_beside_data })
 }
 
 fn identify(key: &str) -> MasterKey {

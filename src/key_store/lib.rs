@@ -9,10 +9,10 @@
 
 mod check;
 mod file;
+mod former;
 mod key_file;
 mod kms;
 mod master;
-mod weak;
 
 #[cfg(test)]
 mod tests;
@@ -27,9 +27,9 @@ use tokio::sync::Mutex;
 use tracing::info;
 
 pub use check::KeyCheck;
-pub use file::{KeyList, StoredKey, has_plaintext};
+pub use file::{KeyList, StoredKey};
+pub use former::FormerData;
 pub use master::{CurrentKey, MasterKey, MasterKeys, Source};
-pub use weak::describe_file as describe_weak_file;
 
 use base::{
     data_dir::{KEYS_FILE, state_dir},
@@ -76,14 +76,14 @@ struct Inner {
 }
 
 impl KeyStore {
-    /// Returns whether a member with the data directory `dir` needs data keys.
+    /// Returns whether a member with the `member` directory `dir` needs data keys.
     pub fn is_needed(dir: &Path, masters: &MasterKeys) -> bool {
         masters.wrap_with.is_some()
             || dir.join(KEYS_FILE).exists()
             || storage::is_marked_encrypted(&state_dir(dir))
     }
 
-    /// Unwraps the keys of the data directory `dir`, which the caller has locked. Then turns
+    /// Unwraps the keys in the `member` directory `dir`, which the caller has locked. Then turns
     /// encryption on or off for new files, as `masters` says.
     ///
     /// # Errors
@@ -117,7 +117,7 @@ impl KeyStore {
         &self.0.keyring
     }
 
-    /// Returns the data directory.
+    /// Returns the `member` directory.
     pub fn dir(&self) -> &Path {
         &self.0.dir
     }

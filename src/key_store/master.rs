@@ -1,10 +1,6 @@
 //! Master keys, which wrap the data keys, and their sources.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
@@ -30,6 +26,12 @@ pub struct MasterKeys {
     /// The source that wraps data keys; `None` if the data is not to be encrypted. The other source
     /// only unwraps.
     pub wrap_with: Option<Source>,
+    /// Whether plaintext was asked for with `--encrypt-with=none`, rather than by omitting the key.
+    pub is_plaintext_chosen: bool,
+    /// The directories of the encrypted data. A key file in one of them is weak.
+    pub data_dirs: Vec<PathBuf>,
+    /// See [`MasterKeys::for_new_data`].
+    is_for_new_data: bool,
 }
 
 /// Identifies a master key.
@@ -45,7 +47,7 @@ pub struct CurrentKey {
     pub key: MasterKey,
     /// The URL of its KMS plugin, if any.
     pub(super) plugin: Option<String>,
-    /// Set if the key is evidently not a secret.
+    /// Set unless the key is known to be secret.
     pub(super) weakness: Option<Error>,
 }
 
@@ -83,21 +85,40 @@ impl MasterKeys {
             (_, _, true) => Some(Source::Kms),
             (_, false, false) => None,
         };
-        Ok(MasterKeys { key_file, kms, wrap_with })
+        let is_plaintext_chosen = encrypt_with == "none";
+        Ok(MasterKeys { key_file, kms, wrap_with, is_plaintext_chosen, ..MasterKeys::default() })
+    }
+
+    /// Refuses a weak key file for the first data key of a directory. Without this, the directory
+    /// is taken to continue data that has such a key, as in a restore.
+    pub fn for_new_data(self) -> MasterKeys {
+        MasterKeys { is_for_new_data: true, ..self }
     }
 
     /// Checks that the key file is usable, if it is to wrap keys.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or holds no valid key, or if its first line is no secret.
+    /// Fails if the file cannot be read or holds no valid key, or is too weak for new data.
     pub fn check_key_file(&self) -> Result<(), Error> {
         let path = self.key_file.as_ref().filter(|_| self.wrap_with == Some(Source::KeyFile));
-        path.map_or(Ok(()), |path| KeyFile::read_blocking(path)?.weakness().map_or(Ok(()), Err))
+        let Some(path) = path else { return Ok(()) };
+        let file = KeyFile::read_blocking(path, &self.data_dirs)?;
+        file.any_weakness().filter(|_| self.is_for_new_data).map_or(Ok(()), Err)
     }
 
-    /// Returns the path of the key file, if one is set.
-    pub fn key_file(&self) -> Option<&Path> {
-        self.key_file.as_deref()
+    /// Returns whether the key file wraps keys, and would be refused for new data.
+    pub async fn is_weak(&self) -> bool {
+        self.wrap_with == Some(Source::KeyFile)
+            && self.readable_file().await.is_some_and(|file| file.any_weakness().is_some())
+    }
+
+    /// Returns whether `master` is a key in the key file that is not known to be secret.
+    pub(super) async fn has_weak(&self, master: &MasterKey) -> bool {
+        self.readable_file().await.is_some_and(|file| file.has_weak(master))
+    }
+
+    async fn readable_file(&self) -> Option<KeyFile<'_>> {
+        KeyFile::read(self.key_file.as_ref()?, &self.data_dirs).await.ok()
     }
 
     /// Returns whether a KMS plugin is set.
@@ -112,7 +133,7 @@ impl MasterKeys {
     pub async fn current(&self) -> Result<Option<CurrentKey>, Error> {
         Ok(match (self.wrap_with, &self.key_file, self.kms.first()) {
             (Some(Source::KeyFile), Some(path), _) => {
-                let file = KeyFile::read(path).await?;
+                let file = KeyFile::read(path, &self.data_dirs).await?;
                 Some(CurrentKey { key: file.current(), plugin: None, weakness: file.weakness() })
             }
             (Some(Source::Kms), _, Some(kms)) => {
@@ -129,13 +150,17 @@ impl MasterKeys {
     }
 
     /// Wraps `key`, and verifies that the result can be unwrapped. A weak master key is accepted
-    /// only if `list` already depends on it.
+    /// only if `list` already depends on it, or begins a directory for existing data.
     pub(super) async fn wrap(&self, key: &DataKey, list: &KeyList) -> Result<WrappedKey, Error> {
         let wrapped = match (self.wrap_with, &self.key_file, self.kms.first()) {
             (Some(Source::KeyFile), Some(path), _) => {
-                let file = KeyFile::read(path).await?;
+                let file = KeyFile::read(path, &self.data_dirs).await?;
                 let is_new = list.keys.iter().all(|key| key.wrapped.master != file.current());
-                if let Some(error) = file.weakness().filter(|_| is_new) {
+                let weakness = match list.keys.is_empty() {
+                    true => file.any_weakness().filter(|_| self.is_for_new_data),
+                    false => file.weakness().filter(|_| is_new),
+                };
+                if let Some(error) = weakness {
                     return Err(error);
                 }
                 file.wrap(key)
@@ -155,7 +180,7 @@ impl MasterKeys {
         };
         match (wrapped.master.source, &self.key_file) {
             (Source::KeyFile, Some(path)) => {
-                let file = KeyFile::read(path).await?;
+                let file = KeyFile::read(path, &self.data_dirs).await?;
                 verified(file.unwrap(wrapped)?).map_err(|reason| file.error(reason))
             }
             (Source::Kms, _) if self.has_kms() => {

@@ -4,18 +4,22 @@ use std::fs;
 
 use tempfile::TempDir;
 
-use super::*;
+use super::{file::has_plaintext, *};
 
-const OLD: &str = "0123456789abcdef0123456789abcdef";
-const NEW: &str = "fedcba9876543210fedcba9876543210";
+const OLD: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+const NEW: &str = "fedcba9876543210fedcba9876543210fedcba9876543210fedcba9876543210";
+const PASSPHRASE: &str = "a passphrase - with several words";
 const PEM: &str = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIHRlc3Q=\n";
 
 /// Opens the keys in `dir` with a key file that has `content`.
 async fn open(dir: &TempDir, content: impl AsRef<[u8]>, with: &str) -> Result<KeyStore, Error> {
     let file = dir.path().join("master");
     fs::write(&file, content).unwrap();
-    KeyStore::open(dir.path(), &MasterKeys::from_flags(file.to_str().unwrap(), "", with).unwrap())
-        .await
+    KeyStore::open(dir.path(), &masters(&file, with).for_new_data()).await
+}
+
+fn masters(file: &Path, with: &str) -> MasterKeys {
+    MasterKeys::from_flags(file.to_str().unwrap(), "", with).unwrap()
 }
 
 #[tokio::test]
@@ -77,7 +81,7 @@ async fn format_1_stays_readable() {
     let dir = TempDir::new().unwrap();
     let text = include_str!("format_1.json");
     fs::write(dir.path().join(KEYS_FILE), text).unwrap();
-    let active = open(&dir, OLD, "auto").await.unwrap().keyring().active().unwrap();
+    let active = open(&dir, &OLD[..32], "auto").await.unwrap().keyring().active().unwrap();
     assert!(text.contains(&format!(r#""active": "{active}""#)));
     fs::write(dir.path().join(KEYS_FILE), text.replace(r#""format": 1"#, r#""format": 2"#))
         .unwrap();
@@ -87,44 +91,76 @@ async fn format_1_stays_readable() {
 #[tokio::test]
 async fn new_directory_refuses_lines_that_are_not_secrets() {
     let dir = TempDir::new().unwrap();
-    for content in [
-        PEM,
-        "-----BEGIN EC PARAMETERS-----\r\nBggqhkjOPQMBBw==\r\n",
-        "---- BEGIN SSH2 PUBLIC KEY ----",
-        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5",
-        "apiVersion: apiserver.config.k8s.io/v1",
-        "${ORRERY_ENCRYPTION_MASTER_KEY}",
-        &"0".repeat(64),
-    ] {
+    for content in
+        [PEM, PASSPHRASE, "${ORRERY_ENCRYPTION_MASTER_KEY}", &format!("{NEW}\n{PASSPHRASE}")]
+    {
         let error = open(&dir, content, "auto").await.err().unwrap().to_string();
-        assert!(error.contains("not a secret"), "{error}");
+        assert!(error.contains("is not hex or base64"), "{error}");
         assert!(!dir.path().join(KEYS_FILE).exists());
     }
-    open(&dir, "a passphrase - with several words", "auto").await.unwrap();
 }
 
 #[tokio::test]
-async fn weak_key_in_use_opens_is_reported_and_can_be_replaced() {
+async fn weak_key_in_use_opens_is_reported_and_is_replaced_with_its_data_key() {
+    for weak in [PEM, PASSPHRASE] {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("master");
+        fs::write(&path, weak).unwrap();
+        KeyStore::open(dir.path(), &masters(&path, "auto")).await.unwrap();
+
+        let keys = open(&dir, weak, "auto").await.unwrap();
+        let exposed = keys.rotate().await.unwrap();
+        assert!(keys.check().await.unwrap().weakness.contains("line 1 is not hex or base64"));
+        fs::write(&path, format!("{NEW}\n{weak}")).unwrap();
+        let check = keys.check().await.unwrap();
+        assert_eq!((check.sufficient.len(), &*check.weakness), (1, ""));
+        let active = keys.keyring().active();
+        assert_ne!(active, Some(exposed));
+        keys.check().await.unwrap();
+        assert_eq!(keys.keyring().active(), active);
+
+        // There is no way back.
+        fs::write(&path, format!("{weak}\n{NEW}")).unwrap();
+        assert!(keys.check().await.unwrap().sufficient.is_empty() && keys.rotate().await.is_err());
+        assert!(open(&dir, NEW, "auto").await.unwrap().keyring().contains(exposed));
+    }
+}
+
+#[tokio::test]
+async fn key_file_in_the_data_directory_is_weak() {
+    let (dir, elsewhere) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let link = elsewhere.path().join("link");
+    std::os::unix::fs::symlink(dir.path().join("master"), &link).unwrap();
+    fs::write(&link, OLD).unwrap();
+    let mut masters = masters(&link, "auto");
+    masters.data_dirs = vec![dir.path().to_owned()];
+    let refusal = KeyStore::open(dir.path(), &masters.clone().for_new_data()).await.err().unwrap();
+    assert!(refusal.to_string().contains("stored with the data"), "{refusal}");
+    let keys = KeyStore::open(dir.path(), &masters).await.unwrap();
+    assert!(keys.check().await.unwrap().weakness.contains("stored with the data"));
+}
+
+#[tokio::test]
+async fn keys_of_former_data_follow_the_master_key_at_any_depth() {
     let dir = TempDir::new().unwrap();
-    let (path, key) = (dir.path().join("master"), DataKey::generate());
-    fs::write(&path, PEM).unwrap();
-    let wrapped = key_file::KeyFile::read_blocking(&path).unwrap().wrap(&key);
-    let mut list = file::read(dir.path()).unwrap();
-    list.keys.push(StoredKey { id: key.id(), created_unix_ms: 0, wrapped });
-    list.active = Some(key.id());
-    file::write(dir.path(), &list).unwrap();
-
-    let keys = open(&dir, PEM, "auto").await.unwrap();
-    keys.rotate().await.unwrap();
-    assert!(keys.check().await.unwrap().weakness.contains("PEM header"));
-    fs::write(&path, format!("{NEW}\n{PEM}")).unwrap();
-    let check = keys.check().await.unwrap();
-    assert_eq!((check.sufficient.len(), &*check.weakness), (1, ""));
-
-    // There is no way back.
-    fs::write(&path, format!("{PEM}{NEW}")).unwrap();
-    assert!(keys.check().await.unwrap().sufficient.is_empty() && keys.rotate().await.is_err());
-    assert!(open(&dir, NEW, "auto").await.unwrap().keyring().contains(key.id()));
+    let (keys, path) = (open(&dir, OLD, "auto").await.unwrap(), dir.path().join("master"));
+    let [early, late] = ["early", "late"].map(|name| dir.path().join(name));
+    for copy in [&early, &late.join("a/b")] {
+        fs::create_dir_all(copy).unwrap();
+        KeyStore::open(copy, keys.masters()).await.unwrap().mark_encrypted().await.unwrap();
+    }
+    fs::write(&path, format!("{NEW}\n{OLD}")).unwrap();
+    let current = keys.check().await.unwrap().current;
+    let expected = FormerData { has_keys: true, has_plaintext: false, error: None };
+    assert_eq!(keys.check_former(&late, current.as_ref()).await, expected);
+    for (content, opens) in [(OLD, false), (NEW, true)] {
+        fs::write(&path, content).unwrap();
+        assert_eq!(KeyStore::open(&late.join("a/b"), keys.masters()).await.is_ok(), opens);
+    }
+    let error = keys.check_former(&early, current.as_ref()).await.error.unwrap();
+    assert!(error.contains("lacks master key"), "{error}");
+    fs::remove_file(early.join(KEYS_FILE)).unwrap();
+    assert!(keys.check_former(&early, current.as_ref()).await.has_plaintext);
 }
 
 #[tokio::test]
@@ -138,6 +174,12 @@ async fn lost_or_changed_file_is_written_again_or_reported() {
         keys.check().await.unwrap();
         assert_eq!(file::read(dir.path()).unwrap(), *keys.list().borrow());
     }
+    let other = TempDir::new().unwrap();
+    let others = open(&other, OLD, "auto").await.unwrap().list().borrow().clone();
+    fs::copy(other.path().join(KEYS_FILE), &path).unwrap();
+    assert!(matches!(keys.check().await, Err(Error::KeyList { .. })));
+    assert_eq!(file::read(dir.path()).unwrap().oldest(), others.oldest());
+
     fs::remove_file(&path).unwrap();
     fs::create_dir(&path).unwrap();
     assert!(matches!(keys.check().await, Err(Error::KeyList { .. })));

@@ -20,7 +20,7 @@ use futures::{
 use prost::Message;
 
 pub use crate::{
-    admin_rpc::{JoinPolicy, KeyFile, Options},
+    admin_rpc::{JoinPolicy, JoinToken, KeyFile, ListenerTls, Options},
     membership::{auto_bootstrap, join::request_join},
 };
 pub use overview::{KeyspaceStats, Overview};
@@ -89,7 +89,7 @@ impl AdminRpcHandler {
         let resp = async {
             let admin = self.admin().ok_or_else(|| Error::Stopped.to_string())?;
             let req = JoinRequest::decode(req).map_err(|error| error.to_string())?;
-            admin.ctx.options.join_policy.check(&req.token)?;
+            admin.ctx.options.check_join(&req.token).await.map_err(|error| error.to_string())?;
             admin.joins.forward_join(JoinRequest { token: Bytes::new(), ..req }).await
         };
         let resp =

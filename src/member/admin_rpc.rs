@@ -3,6 +3,7 @@
 //! No request requires a new peer format: callers skip members of older releases that do not
 //! support one.
 
+mod join_policy;
 mod key_file;
 mod options;
 
@@ -14,8 +15,9 @@ use std::{
 
 use futures::future::{BoxFuture, join_all};
 
+pub use join_policy::{JoinPolicy, JoinToken, ListenerTls};
 pub use key_file::KeyFile;
-pub use options::{JoinPolicy, Options};
+pub use options::Options;
 
 use crate::ExitReason;
 use base::{

@@ -23,7 +23,7 @@ use base::{proto::etcdserverpb::WatchCreateRequest, types::KeyRange};
 use migration::RequestRouter;
 use node::{
     AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer,
-    PresentedCredentials, Quota, RateLimiter, Reader, RequiredRole,
+    PresentedCredentials, Quota, RateLimiter, ReadAccess, Reader, RequiredRole,
 };
 use state_machine::{Authorizer, AuthzError, Rejection, View};
 
@@ -184,8 +184,7 @@ impl Admission {
         Ok(Permit { caller: self.decided(creds, || None, decision).await?, charge: None })
     }
 
-    /// Admits a watch on `range`. As in etcd, the watch continues if the permission is later
-    /// revoked.
+    /// Admits a watch on `range`. Its stream must also hold a [`ReadAccess`].
     ///
     /// # Errors
     /// Fails if the caller may not read the range or the tenant's queue is full.
@@ -205,6 +204,14 @@ impl Admission {
             }
         }
         Ok(audited)
+    }
+
+    /// Runs step 1 for a stream, which repeats step 2 whenever users or roles change.
+    ///
+    /// # Errors
+    /// Fails if the token is invalid.
+    pub async fn read_access(&self, creds: &PresentedCredentials) -> Result<ReadAccess, Error> {
+        self.decided(creds, || None, self.auth.read_access(creds).await).await
     }
 
     /// Returns the payer for a watch stream's events. An invalid token is ignored here, since it

@@ -50,17 +50,18 @@ struct Progress {
     /// Set when the last checkpoint is unusable, or has an outdated key.
     needs_checkpoint: bool,
     /// Current error of each `UploadKind`; empty if none.
-    errors: [String; 2],
+    errors: [String; 3],
     last_test: Option<ObjectName>,
     test_error: String,
     unfit: Vec<String>,
 }
 
-/// The upload task that an error belongs to.
+/// The task that an error belongs to. Only a success of the same task clears it.
 #[derive(Clone, Copy)]
 enum UploadKind {
     Log,
     Checkpoints,
+    Pruning,
 }
 
 /// Uploads to one timeline during one leadership.
@@ -138,6 +139,7 @@ impl Backup {
 
     async fn upload_timeline(&self, store: &BackupStore, term: u64) -> Result<Infallible, Error> {
         fail::fail_point!("backup-job");
+        key_check::check_strength(store).await?;
         let (timeline, TimelineEnd { mark: end, uptime_ms, .. }) =
             self.open_timeline(store).await?;
         let checkpoint = timeline.checkpoints().await?.pop();
@@ -175,11 +177,15 @@ impl Backup {
 
     /// Records an upload result, and logs transitions between failing and healthy.
     fn record_result(&self, kind: UploadKind, outcome: Result<(), &Error>) {
-        let error = outcome.err().map(ToString::to_string).unwrap_or_default();
+        let is_pruning = matches!(kind, UploadKind::Pruning);
+        let context = if is_pruning { "cannot prune the backup: " } else { "" };
+        let error = outcome.err().map(|error| format!("{context}{error}")).unwrap_or_default();
         METRICS.admin.backup_failures.inc_by(outcome.is_err().into());
         self.progress.send_if_modified(|progress| {
             let prev = std::mem::replace(&mut progress.errors[kind as usize], error.clone());
             match (prev.is_empty(), error.is_empty()) {
+                (true, false) if is_pruning => warn!(error, "backup pruning failed"),
+                (false, true) if is_pruning => info!("backup pruning resumed"),
                 (true, false) => warn!(error, "backup is falling behind"),
                 (false, true) => info!("backup resumed"),
                 (true, true) | (false, false) => {}

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use crate::Node;
 use base::proto::{
-    connect::{ClustersListRequest, migration_request::Action},
+    connect::{ClusterReport, ClustersListRequest, migration_request::Action},
     diagnosis::{Depth, DiagnoseResponse, PrefixQuotaUse},
     throughput::ThroughputResponse,
 };
@@ -45,9 +45,9 @@ impl Node {
         let quotas = limits.iter().flat_map(ThroughputResponse::quota_use);
         let quotas =
             quotas.map(|(percent, used)| PrefixQuotaUse { prefix: used.prefix.clone(), percent });
-        let mut migrations = migrations.ok().flatten().unwrap_or_default().clusters;
+        let migrations = migrations.ok().flatten().unwrap_or_default().clusters;
         // Key names may be confidential, and reports end up in support bundles.
-        migrations.iter_mut().for_each(|source| source.hottest.clear());
+        let migrations = migrations.iter().map(ClusterReport::without_keys).collect();
         (DiagnoseResponse { reports, quotas: quotas.collect(), migrations }, limits)
     }
 }

@@ -23,8 +23,8 @@ impl Integrity {
         Self { ctx: ctx.clone(), corruption: Default::default(), divergence: Default::default() }
     }
 
-    /// Describes the confirmed or suspected corruption, if any.
+    /// Describes the confirmed or suspected corruption, if any, without naming a key.
     pub(crate) fn corruption(&self) -> Option<String> {
-        self.corruption.borrow().as_ref().map(|corruption| corruption.detail.clone())
+        self.corruption.borrow().as_ref().map(|corruption| corruption.summary.clone())
     }
 }

@@ -183,16 +183,16 @@ impl Membership {
     /// # Errors
     /// Fails if the learner is not in sync, the change is rejected, or its outcome is unknown.
     pub async fn promote(&self, id: MemberId) -> Result<Vec<Member>, Error> {
-        let result = self.promote_if_ready(id).await;
-        match &result {
-            Ok(_) => {
+        node::observe(std::pin::pin!(self.promote_if_ready(id)), |result| match result {
+            Some(Ok(_)) => {
                 METRICS.raft.promotions.inc();
             }
             // A rejection message contains a member id, so it is unsuitable as a metric label.
-            Err(Error::Rejected(_)) => METRICS.raft.promotion_failed("refused"),
-            Err(error) => METRICS.raft.promotion_failed(&error.to_string()),
-        }
-        result
+            Some(Err(Error::Rejected(_))) => METRICS.raft.promotion_failed("refused"),
+            Some(Err(error)) => METRICS.raft.promotion_failed(&error.to_string()),
+            None => METRICS.raft.promotion_failed("context canceled"),
+        })
+        .await
     }
 
     async fn promote_if_ready(&self, id: MemberId) -> Result<Vec<Member>, Error> {

@@ -44,6 +44,10 @@ pub struct Options {
     pub files: Arc<dyn raft_log::FileSystem>,
     /// `None` keeps the state in memory, for tests.
     pub state_dir: Option<PathBuf>,
+    /// Whether the member or a restore has written the store before, so that it cannot be new.
+    pub had_store: bool,
+    /// Whether an earlier release wrote the log, and the member has not caught up since.
+    pub is_log_converted: bool,
     pub workers: Workers,
     /// The clocks of the read modes.
     pub clocks: Arc<dyn Clocks>,

@@ -19,6 +19,7 @@ use crate::{ExitReason, Options};
 use backup::{BackupStore, History, HistoryFilter};
 use base::{
     proto::{
+        care::history_identity::Origin,
         command::ForceNewCluster,
         etcdserverpb::Member,
         peer::LogRequest,
@@ -72,6 +73,12 @@ impl QuorumRecovery {
         let (role, cluster) = (options.labels.role(), options.identity.cluster);
         let backup = options.admin.backup.clone().filter(|_| role != Role::Witness);
         QuorumRecovery { raft, storage, members, role, cluster, backup, exit }
+    }
+
+    /// Returns the ID of this member's history, if a forced start has begun it.
+    pub(crate) fn forced_history(&self) -> Option<u64> {
+        let history = history::read(&self.storage.snapshot()).ok()?;
+        (history.origin() == Origin::ForcedRecovery).then_some(history.id)
     }
 
     /// Returns the state of the local log.

@@ -55,7 +55,7 @@ pub struct Regions {
 enum Transfer {
     /// No transfer: leader placement catches up automatically.
     None,
-    /// Transfer to the policy's write region, if that changes.
+    /// Transfer to the policy's write region.
     ToWriteRegion,
     /// Transfer out of this region.
     OutOf(String),
@@ -229,14 +229,14 @@ impl Regions {
             let before = self.policy(Freshness::Linearizable).await?;
             let after = change(before.as_ref()).map_err(rejected)?;
             if let Some(before) = before.as_ref().filter(|before| before.is_equivalent(&after)) {
+                // The leader may be elsewhere, as during a hold-down or the failback delay.
+                self.transfer_leader(before, transfer).await?;
                 return Ok(before.to_wire());
             }
             let (this, transfer, changed) = (self.clone(), transfer.clone(), after.to_wire());
             // Cancellation must not separate the leadership transfer from the policy change.
             let set = uncancelled(async move {
-                if let Some(before) = &before {
-                    this.transfer_leader(before, &after, transfer).await?;
-                }
+                this.transfer_leader(&after, transfer).await?;
                 let set = AccountSet { account: Some(after.to_wire()) };
                 this.membership.proposer.command(Operation::AccountSet(set)).await
             });
@@ -262,15 +262,9 @@ impl Regions {
         }
     }
 
-    async fn transfer_leader(
-        &self,
-        before: &RegionPolicy,
-        after: &RegionPolicy,
-        transfer: Transfer,
-    ) -> Result<(), Error> {
+    async fn transfer_leader(&self, after: &RegionPolicy, transfer: Transfer) -> Result<(), Error> {
         match transfer {
             Transfer::None => Ok(()),
-            Transfer::ToWriteRegion if before.write_region() == after.write_region() => Ok(()),
             Transfer::ToWriteRegion => self.transfer_to(after.write_region()).await,
             Transfer::OutOf(region) => {
                 let view = self.membership.reader.view(Freshness::Any).await?;

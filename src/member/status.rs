@@ -41,8 +41,8 @@ pub enum ServingMode {
     Witness,
     /// The local keys differ from the majority's. Serves neither keys nor leases until replaced.
     Diverged,
-    /// The member has never caught up with its cluster, so its store may be empty and have
-    /// authentication disabled. Serves only its own status and recovery.
+    /// This process has not caught up with a quorum, so its store may be empty, or older than
+    /// before the restart. Serves only diagnosis and recovery.
     Starting,
 }
 
@@ -94,7 +94,7 @@ impl StatusHandle {
             leader,
             term: self.terms().at_least(term),
             committed_index: self.raft.committed_index(),
-            applied_index: self.raft.applied().index(),
+            applied_index: self.applied_index(),
             is_learner: self.is_learner(),
             sizes: self.storage.sizes(),
             quota_bytes: self.members.borrow().capacity.effective_quota(self.quota_bytes),
@@ -133,6 +133,11 @@ impl StatusHandle {
         self.members.borrow().labels(member).clone()
     }
 
+    /// Returns the peer URLs of all members in the locally applied state.
+    pub fn peer_urls(&self) -> Vec<String> {
+        self.members.borrow().rows.iter().flat_map(|row| row.member.peer_ur_ls.clone()).collect()
+    }
+
     /// Returns the active alarms from the locally applied state.
     pub fn alarms(&self) -> Arc<Alarms> {
         self.alarms.borrow().clone()
@@ -168,8 +173,22 @@ impl StatusHandle {
         }
     }
 
-    /// Returns whether this member was restored from a snapshot, or has applied its first publish
-    /// command and therefore everything that was committed before its first start.
+    /// Returns whether this process has applied everything that was committed before it started.
+    /// Until then, it must serve nothing from its store: a crash can lose the latest commit
+    /// position, and even entries that this member had applied.
+    pub fn has_caught_up(&self) -> bool {
+        fail::fail_point!("serves-before-catch-up", |_| self.has_initial_state());
+        self.health.has_caught_up()
+    }
+
+    /// Returns the index of the last applied entry.
+    pub fn applied_index(&self) -> u64 {
+        self.raft.applied().index()
+    }
+
+    /// Returns whether this member has the cluster's users and roles: it was restored from a
+    /// snapshot, or has applied its first publish command and therefore everything that was
+    /// committed before its first start.
     pub fn has_initial_state(&self) -> bool {
         self.is_restored
             || self.members.borrow().was_published(self.identity.member, self.incarnation)

@@ -24,9 +24,11 @@ use base::{
             Connectivity, MigrationReply, MigrationRequest, Stage, StageSet, Standby,
             migration_request::Action,
         },
+        etcdserverpb::AuthStatusRequest,
         peer::Forwarded,
     },
     rate_limit::is_valid_name,
+    types::Format,
 };
 use node::Freshness;
 use source_client::{Link, SourceClient};
@@ -94,19 +96,50 @@ impl MigrationSupervisor {
         {
             return Err(MigrationError::Blocked(blocker.clone()));
         }
-        let steps = steps::connect(&report, standby.then_some(&*prefix), read_only);
-        if dry_run {
-            return Ok(ClustersResponse { clusters: vec![report], steps, ..Default::default() });
+        if standby || report.standby.is_some() {
+            self.check_exposure(&connection, &source).await?;
         }
+        // Apply checks this too, but only after the format was activated.
+        if standby && report.standby.as_ref().is_some_and(|current| current.prefix != prefix) {
+            return Err(Rejection::PrefixMismatch(connection.name).into());
+        }
+        let steps = steps::connect(&report, standby.then_some(&*prefix), read_only);
         let set = ConnectionSet { connection: Some(connection), standby, read_only, prefix };
         let set = Operation::ConnectionSet(Box::new(set));
-        self.deps.formats.require(command_info(&set).format).await?;
+        let format = command_info(&set).format;
+        let warnings = Vec::from_iter(self.deps.formats.inactive(format).map(Format::notice));
+        if dry_run {
+            let clusters = vec![report];
+            return Ok(ClustersResponse { clusters, steps, warnings, ..Default::default() });
+        }
+        self.deps.formats.require(format).await?;
         self.deps.proposer.command(set).await?;
         let sample_end = Instant::now() + FIRST_SAMPLE;
         let monitor = self.monitor(&report.name).ok_or(Rejection::StageChanged)?;
         let name = monitor.report.send_replace(report).name.clone();
         sleep_until(sample_end).await;
-        self.list(&name, Vec::new()).await
+        self.respond(&name, Vec::new(), warnings).await
+    }
+
+    /// Fails if a standby of `connection` would serve anonymous clients that its source rejects.
+    async fn check_exposure(
+        &self,
+        connection: &Connection,
+        source: &SourceClient,
+    ) -> Result<(), MigrationError> {
+        let exposure = connection.source.as_ref().and_then(|it| self.deps.router.exposure(it));
+        let Some(reason) = exposure else { return Ok(()) };
+        // A standby takes over the source's users, and keeps them after the cutover.
+        let has_users = match self.connections().standby.stage() {
+            Stage::Watched | Stage::Copying => {
+                match source.link().await?.call(AuthStatusRequest {}).await {
+                    Err(error) if error.is_unimplemented() => false,
+                    status => status?.enabled,
+                }
+            }
+            _ => self.deps.reader.view(Freshness::Any).await?.auth()?.enabled,
+        };
+        if has_users { Ok(()) } else { Err(MigrationError::Blocked(reason)) }
     }
 
     /// Returns whether `link` leads to this cluster. Compares run IDs, because clusters with the

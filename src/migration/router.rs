@@ -1,6 +1,7 @@
 //! Routing of client requests on every member: to the local Raft log or to the source cluster.
 
 mod leases;
+mod protection;
 mod reads;
 mod unmigrated_keys;
 mod writes;
@@ -77,6 +78,8 @@ pub struct RouterDeps {
     pub leases: Leases,
     pub auth: Authenticator,
     pub connections: watch::Receiver<Arc<Connections>>,
+    /// Whether all of this member's client listeners require a certificate.
+    pub verifies_clients: bool,
     pub timeout: Duration,
 }
 
@@ -182,6 +185,7 @@ impl RequestRouter {
         let mut connections = self.deps().connections.clone();
         let unfenced = connections.wait_for(|c| c.standby.stage().unfenced().is_none());
         let before = unfenced.await.map_err(|_| Error::Stopped)?.clone();
+        self.check_protected()?;
         let standby = &before.standby;
         if standby.stage().accepts_writes() {
             return Ok(Some(Route::Local(standby.version)));

@@ -4,21 +4,29 @@
 //! Hashing a password takes about 50 ms and runs on a blocking thread.
 
 mod entry_age;
+mod hashed_requests;
 mod jwt;
 mod options;
 mod password;
+mod read_access;
 mod simple;
+mod unconfirmed;
 
-use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    pin::pin,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::jwt::{Error as JwtError, Files as JwtFiles, Jwt};
 pub use self::options::{Options, TokenKind};
-pub use self::simple::Tokens;
+pub use self::read_access::{Permissions, ReadAccess};
 use self::{password::PasswordHasher, simple::Token};
+pub use self::{simple::Tokens, unconfirmed::last_unconfirmed_change};
 use crate::{
     Caller, Client, Error,
     proposal::Proposer,
@@ -26,10 +34,7 @@ use crate::{
     redirect::or_redirect,
 };
 use base::{
-    proto::{
-        command::{Authenticate, command::Operation},
-        etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest},
-    },
+    proto::command::{Authenticate, command::Operation},
     sync::watch,
     types::{KeyRange, MemberId, Revision},
 };
@@ -77,6 +82,8 @@ pub struct Authenticator(Arc<Inner>);
 struct Inner {
     deps: AuthDeps,
     passwords: PasswordHasher,
+    /// Whether a quorum has superseded [`AuthDeps::unconfirmed_change`].
+    is_confirmed: AtomicBool,
 }
 
 /// Dependencies of [`Authenticator`].
@@ -85,7 +92,11 @@ pub struct AuthDeps {
     pub tokens: Tokens,
     /// The last index in the log at the start.
     pub replayed: u64,
+    /// See [`last_unconfirmed_change`]. `None` unless an earlier release wrote the log.
+    pub unconfirmed_change: Option<u64>,
     pub cache: AuthCache,
+    /// Notified when users or roles have changed.
+    pub changes: watch::Receiver<()>,
     pub storage: Storage,
     pub raft: Raft,
     pub proposer: Proposer,
@@ -109,7 +120,7 @@ struct UserInfo {
 impl Authenticator {
     pub fn new(deps: AuthDeps) -> Authenticator {
         let passwords = PasswordHasher::new(deps.options.bcrypt_cost);
-        Authenticator(Arc::new(Inner { deps, passwords }))
+        Authenticator(Arc::new(Inner { deps, passwords, is_confirmed: AtomicBool::new(false) }))
     }
 
     fn deps(&self) -> &AuthDeps {
@@ -159,6 +170,7 @@ impl Authenticator {
         creds: &PresentedCredentials,
         role: RequiredRole,
     ) -> Result<(), Error> {
+        self.check_confirmed().await?;
         if !self.is_enabled()? {
             return Ok(());
         }
@@ -230,6 +242,7 @@ impl Authenticator {
         name: &str,
         password: &str,
     ) -> Result<(), Error> {
+        self.check_confirmed().await?;
         if name.is_empty() || !self.is_enabled()? {
             // Without a quorum, the local auth state is the best available.
             return self.check_role(creds, RequiredRole::Root).await;
@@ -248,7 +261,7 @@ impl Authenticator {
         creds: &PresentedCredentials,
         range: &KeyRange,
     ) -> Result<(), Error> {
-        // Wait for the auth state, since the permission is not rechecked during the watch.
+        // A new member has no users at first, and would deliver events from before it has them.
         self.wait_published().await?;
         if !self.is_enabled()? {
             return Ok(());
@@ -420,41 +433,6 @@ impl Authenticator {
             (Reply::TokenIssued { index }, revision) => Ok((format!("{secret}.{index}"), revision)),
             _ => Err(Error::Stopped),
         }
-    }
-
-    /// Replaces the password in `request` with its hash.
-    ///
-    /// # Errors
-    /// Fails if the password is too long.
-    pub async fn hash_user_add(
-        &self,
-        mut request: AuthUserAddRequest,
-    ) -> Result<AuthUserAddRequest, Error> {
-        let password = std::mem::take(&mut request.password);
-        if !request.options.as_ref().is_some_and(|options| options.no_password) {
-            request.hashed_password = self.hash(password).await?;
-        }
-        Ok(request)
-    }
-
-    /// Replaces the password in `request` with its hash. As in etcd, the request may carry a hash
-    /// instead.
-    ///
-    /// # Errors
-    /// Fails if the password is too long.
-    pub async fn hash_password_change(
-        &self,
-        mut request: AuthUserChangePasswordRequest,
-    ) -> Result<AuthUserChangePasswordRequest, Error> {
-        let password = std::mem::take(&mut request.password);
-        if !password.is_empty() {
-            request.hashed_password = self.hash(password).await?;
-        }
-        Ok(request)
-    }
-
-    async fn hash(&self, password: String) -> Result<String, Error> {
-        Ok(STANDARD.encode(self.0.passwords.hash(password).await?))
     }
 }
 

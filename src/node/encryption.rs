@@ -20,7 +20,7 @@ use base::{
     sync::watch,
     telemetry::METRICS,
 };
-use key_store::{KeyCheck, KeyStore, Source};
+use key_store::{KeyCheck, KeyStore, MasterKey, Source};
 use raft_log::LogReader;
 use storage::{Storage, off_thread};
 
@@ -41,6 +41,8 @@ pub struct Encryption(Arc<Inner>);
 /// Dependencies of [`Encryption`].
 pub struct EncryptionDeps {
     pub keys: KeyStore,
+    /// The directory that holds the data that was set aside.
+    pub data_dir: PathBuf,
     pub storage: Storage,
     pub log: LogReader,
     pub quota: Quota,
@@ -55,7 +57,7 @@ struct Inner {
 struct Progress {
     /// As of the last scan.
     usage: KeyUsage,
-    plaintext_dirs: Vec<String>,
+    earlier: EarlierData,
     master_key_error: String,
     /// The default if the last check has failed.
     check: KeyCheck,
@@ -64,6 +66,16 @@ struct Progress {
     /// The oldest data key when the master keys were checked. Their error may end with that key.
     checked_key: Option<KeyId>,
     rewrite_error: String,
+}
+
+/// Data that the member keeps, but neither uses nor rewrites.
+#[derive(Clone, Default)]
+struct EarlierData {
+    /// Directories and files without encryption.
+    plaintext: Vec<String>,
+    encrypted: Vec<String>,
+    /// About those that the current master key does not open.
+    key_errors: Vec<String>,
 }
 
 /// The result of a step of rewriting.
@@ -117,7 +129,9 @@ impl Encryption {
             is_rewriting: list.is_changing(),
             keys: list.keys.iter().map(key).collect(),
             plaintext_bytes: scanned(None),
-            plaintext_dirs: progress.plaintext_dirs.clone(),
+            plaintext_dirs: progress.earlier.plaintext.clone(),
+            former_dirs: progress.earlier.encrypted.clone(),
+            former_key_errors: progress.earlier.key_errors.clone(),
             master_key_error: match progress.checked_key == list.oldest() {
                 true => progress.master_key_error.clone(),
                 false => String::new(),
@@ -214,8 +228,6 @@ impl Encryption {
             None => KEY_FILE_INTERVAL,
         };
         loop {
-            let dir = keys.dir().to_owned();
-            let dirs = off_thread(move || plaintext_dirs(&dir)).await;
             let oldest = keys.list().borrow().oldest();
             let start = tokio::time::Instant::now();
             let check = keys.check().await;
@@ -227,13 +239,31 @@ impl Encryption {
                 "the master key is unavailable; this member serves on, but could not restart",
             );
             let check = check.unwrap_or_default();
+            let earlier = self.check_earlier_data(check.current.as_ref()).await;
             self.report(|p| &mut p.check.weakness, Some(&check.weakness), "the master key is weak");
             self.0.progress.send_modify(|p| {
                 p.checked_at = Some(start);
-                (p.plaintext_dirs, p.checked_key, p.check) = (dirs, oldest, check)
+                (p.earlier, p.checked_key, p.check) = (earlier, oldest, check)
             });
             sleep(interval).await;
         }
+    }
+
+    /// Wraps the keys of data that was set aside with `current`, and lists all earlier data.
+    async fn check_earlier_data(&self, current: Option<&MasterKey>) -> EarlierData {
+        let EncryptionDeps { keys, data_dir, .. } = &self.0.deps;
+        let (top, own) = (data_dir.clone(), keys.dir().to_owned());
+        let (dirs, wal) = off_thread(move || (earlier_dirs(&top), etcd_wal_files(&own))).await;
+        let mut earlier = EarlierData::default();
+        for dir in dirs {
+            let (data, dir) = (keys.check_former(&dir, current).await, dir.display().to_string());
+            earlier.plaintext.extend(data.has_plaintext.then(|| dir.clone()));
+            let error = data.error.map(|error| format!("{dir} keeps an old master key ({error})"));
+            earlier.key_errors.extend(error);
+            earlier.encrypted.extend(data.has_keys.then_some(dir));
+        }
+        earlier.plaintext.extend(wal.map(|files| files.display().to_string()));
+        earlier
     }
 
     /// Keeps an error for the status, or clears it, and logs it if it is new.
@@ -252,17 +282,16 @@ impl Encryption {
     }
 }
 
-/// Returns the directories and files that hold earlier data without encryption.
-fn plaintext_dirs(data_dir: &Path) -> Vec<String> {
+/// Returns the directories with the data of former members and of an adopted etcd.
+fn earlier_dirs(data_dir: &Path) -> Vec<PathBuf> {
     let dirs = data_dir::former_data(data_dir).into_iter().chain([data_dir.join(ETCD_FILES_DIR)]);
-    let plain = dirs.filter(|dir| dir.exists() && key_store::has_plaintext(dir));
-    plain.chain(etcd_wal_files(data_dir)).map(|dir| dir.display().to_string()).collect()
+    dirs.filter(|dir| dir.exists()).collect()
 }
 
 /// Returns a pattern for the WAL that an adopted etcd has left in `--wal-dir`. The directory itself
 /// must not be deleted, because the member's log is in it.
-fn etcd_wal_files(data_dir: &Path) -> Option<PathBuf> {
-    let log = fs::canonicalize(data_dir::log_dir(data_dir)).ok()?;
+fn etcd_wal_files(member: &Path) -> Option<PathBuf> {
+    let log = fs::canonicalize(data_dir::log_dir(member)).ok()?;
     let dir = log.parent().filter(|_| log.ends_with(ADOPTED_LOG_DIR))?;
     let is_wal = |entry: fs::DirEntry| entry.file_name().to_string_lossy().contains(".wal");
     fs::read_dir(dir).ok()?.flatten().any(is_wal).then(|| dir.join("*.wal*"))

@@ -114,6 +114,11 @@ pub enum RecoveryError {
          with --role=voter first"
     )]
     ReadReplica(String),
+    #[error(
+        "this member has never caught up with its cluster, so it cannot check who may recover it; \
+         if it has the only copy of the data, restart it with --force-new-cluster"
+    )]
+    NeverCaughtUp,
     #[error("revision {0} is too large to bump")]
     RevisionTooLarge(i64),
 }

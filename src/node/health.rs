@@ -62,6 +62,9 @@ use store::membership::Members;
 /// Time after which an exchange without a response is repeated.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time for which a member that shuts down waits for its peers to acknowledge that.
+const STOP_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// Maintains this member's health state and its view of its peers. Cheap to clone.
 #[derive(Clone)]
 pub struct HealthMonitor(Arc<Inner>);
@@ -73,6 +76,7 @@ struct Inner {
     state: watch::Sender<HealthState>,
     step_down: watch::Sender<Option<StepDown>>,
     has_caught_up: AtomicBool,
+    is_stopping: AtomicBool,
     /// Requests a sample before the next tick.
     wake: Notify,
 }
@@ -87,6 +91,7 @@ impl HealthMonitor {
             state: watch::Sender::default(),
             step_down: watch::Sender::default(),
             has_caught_up: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             wake: Notify::new(),
         }))
     }
@@ -142,8 +147,24 @@ impl HealthMonitor {
 
     /// Records that this process has applied everything that was committed before it started.
     pub fn set_caught_up(&self) {
-        self.0.has_caught_up.store(true, Ordering::Relaxed);
+        self.0.has_caught_up.store(true, Ordering::Release);
         self.0.wake.notify_one();
+    }
+
+    /// Tells the peers that this member is shutting down, so that they can tell that from a crash.
+    pub async fn announce_stop(&self) {
+        self.0.is_stopping.store(true, Ordering::Relaxed);
+        let is_prompt = |(id, peer): (&MemberId, &peer::Peer)| {
+            (peer.contact == peer::Contact::Prompt).then_some(*id)
+        };
+        let ids = Vec::from_iter(self.tracker().peers().iter().filter_map(is_prompt));
+        let tell = |id| request::call(self.0.raft.peers(), id, self.report(), STOP_NOTICE_TIMEOUT);
+        futures::future::join_all(ids.into_iter().map(tell)).await;
+    }
+
+    /// Returns whether [`HealthMonitor::set_caught_up`] has been called.
+    pub fn has_caught_up(&self) -> bool {
+        self.0.has_caught_up.load(Ordering::Acquire)
     }
 
     /// Takes a peer's report and returns this member's.
@@ -207,7 +228,7 @@ impl HealthMonitor {
             witnesses: peers.filter(|id| raft.is_witness(*id)).collect(),
             timing: raft.timing(),
             may_lead: raft.may_campaign(),
-            has_caught_up: self.0.has_caught_up.load(Ordering::Relaxed),
+            has_caught_up: self.has_caught_up(),
             oldest_proposal,
             progress,
         }
@@ -228,7 +249,8 @@ impl HealthMonitor {
 
     fn report(&self) -> HealthReport {
         let applied = self.0.raft.applied().index();
-        self.tracker().report(applied)
+        let is_stopping = self.0.is_stopping.load(Ordering::Relaxed);
+        HealthReport { is_stopping, ..self.tracker().report(applied) }
     }
 
     fn tracker(&self) -> MutexGuard<'_, Tracker> {

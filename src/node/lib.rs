@@ -24,7 +24,7 @@ mod uncancelled;
 pub mod version;
 
 pub use audit::{AuditEvent, AuditedWatch, Auditor};
-pub use auth::{Authenticator, PresentedCredentials, RequiredRole};
+pub use auth::{Authenticator, PresentedCredentials, ReadAccess, RequiredRole};
 pub use error::{Error, RecoveryError, status};
 pub use health::{HealthMonitor, HealthState, Service};
 pub use lease::{Leases, TimeToLive};
@@ -36,7 +36,7 @@ pub use redirect::redirected;
 pub use redirect::{RedirectScope, Redirector};
 pub use requester::{Client, on_behalf_of};
 pub use snapshot::{Chunk, SnapshotExporter, SnapshotFile};
-pub use uncancelled::uncancelled;
+pub use uncancelled::{observe, uncancelled};
 pub use version::{VersionInfo, downgrade::Downgrades, format_upgrade::FormatUpgrader};
 
 pub use storage::{

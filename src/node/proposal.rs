@@ -23,8 +23,8 @@ use tokio::{
 use tracing::Instrument;
 
 use crate::{
-    Caller, Client, Error, peer_rpc::leader_client::LeaderClient, queue::enqueue, redirect,
-    requester, spans,
+    Caller, Client, Error, observe, peer_rpc::leader_client::LeaderClient, queue::enqueue,
+    redirect, requester, spans,
 };
 use base::{
     proto::command::{Command, command},
@@ -131,12 +131,14 @@ impl Proposer {
         let start = Instant::now();
         let kind = command.operation.as_ref().and_then(|operation| command_info(operation).kind);
         let deadline = start + self.0.raft.plus_failover(self.0.timeout);
-        let outcome =
-            redirect::or_redirect(pin!(self.submit_audited(command, client, deadline))).await;
-        if let Some(kind) = kind {
-            METRICS.operations.observe_request(kind, outcome.is_ok(), start.elapsed());
-        }
-        outcome
+        let submit = pin!(self.submit_audited(command, client, deadline));
+        observe(pin!(redirect::or_redirect(submit)), |outcome| {
+            if let Some(kind) = kind {
+                let is_ok = outcome.is_some_and(Result::is_ok);
+                METRICS.operations.observe_request(kind, is_ok, start.elapsed());
+            }
+        })
+        .await
     }
 
     /// Adds the origin of a client's command while auditing is enabled. A command that was proposed
@@ -219,15 +221,20 @@ impl Proposer {
             let leader = self.0.leader.current();
             enqueue(&self.0.queue, proposal, deadline).await?;
             match timeout_at(deadline, waiter.outcome()).await {
-                Ok(ProposalOutcome::Applied(applied)) => return Ok(*applied),
+                Ok(ProposalOutcome::Applied(applied)) => {
+                    if applied.reply.is_err() {
+                        redirect::cancel_effect();
+                    }
+                    return Ok(*applied);
+                }
                 Ok(ProposalOutcome::Unknown) => return Err(Error::TimeoutLeaderFail),
                 Ok(ProposalOutcome::Overloaded) => return Err(Error::TooManyRequests),
                 Ok(ProposalOutcome::ConnectionLost) => return Err(Error::TimeoutConnectionLost),
-                Ok(ProposalOutcome::NotProposed) if self.0.raft.is_stopped() => {
-                    return Err(Error::Stopped);
-                }
                 Ok(ProposalOutcome::NotProposed) => {
                     redirect::cancel_effect();
+                    if self.0.raft.is_stopped() {
+                        return Err(Error::Stopped);
+                    }
                     Box::pin(self.wait_for_leader(leader, deadline)).await?
                 }
                 Err(_) => {

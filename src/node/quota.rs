@@ -17,6 +17,7 @@ use std::{
 use tokio::{sync::Semaphore, time::Instant};
 use tracing::{info, warn};
 
+pub use self::disk::release_ballast_if_full;
 use self::disk::{Disk, DiskSpace};
 use crate::{
     Error,

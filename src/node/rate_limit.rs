@@ -193,21 +193,35 @@ impl RateLimiter {
         let stored = prefix_quota::quota_usage(&view, &active)?;
         drop(view);
         let (tenants, silent) = usage_sync::cluster_usage(deps, usage).await;
-        Ok(ThroughputResponse { header: None, in_force: Some(active), tenants, silent, stored })
+        Ok(ThroughputResponse {
+            header: None,
+            in_force: Some(active),
+            tenants,
+            silent,
+            stored,
+            new_format: 0,
+        })
     }
 
-    /// Replaces the rate limits and prefix quotas.
+    /// Replaces the rate limits and prefix quotas. Returns the format that this has activated.
     ///
     /// # Errors
     /// Fails if they are invalid, were changed since `set`'s version, or a member lacks support.
-    pub async fn set(&self, mut set: BudgetsSet) -> Result<(), Error> {
+    pub async fn set(&self, mut set: BudgetsSet) -> Result<Option<Format>, Error> {
         let checked = set.budgets.as_ref().map_or(Ok(()), |budgets| budgets.check());
         checked.map_err(|invalid| Error::Refused(invalid.to_string()))?;
         let this = self.clone();
         // A format upgrade prevents downgrades, so cancellation must not leave it as the only
         // effect.
         crate::uncancelled(async move {
-            let RateLimiterDeps { formats, proposer, .. } = &this.0.deps;
+            let RateLimiterDeps { formats, proposer, reader, .. } = &this.0.deps;
+            // Apply checks this too, but only after the format was activated.
+            let view = reader.view(Freshness::Linearizable).await?;
+            if rate_limit::read(view.keys().snapshot())?.version != set.version {
+                return Err(state_machine::Rejection::RateLimitsChanged.into());
+            }
+            drop(view);
+            let inactive = [Format::QUOTAS, Format::RATE_LIMITS].map(|it| formats.inactive(it));
             set.counted = None;
             if !set.limits().is_empty() && formats.require(Format::QUOTAS).await.is_ok() {
                 set.counted = Some(this.count_usage(set.limits().to_vec()).await?);
@@ -216,7 +230,8 @@ impl RateLimiter {
                 let reason = "all members must be running a release that supports rate limits";
                 Error::Refused(reason.into())
             })?;
-            proposer.command(Operation::BudgetsSet(Box::new(set))).await.map(drop)
+            proposer.command(Operation::BudgetsSet(Box::new(set))).await?;
+            Ok(inactive.into_iter().flatten().find(|it| formats.inactive(*it).is_none()))
         })
         .await
     }

@@ -2,17 +2,18 @@
 //! next endpoint.
 //!
 //! The client repeats even a write, so [`Error::Redirected`] promises that the call has had no
-//! effect and never will. Each redirectable call runs in a [`RedirectScope`], which is kept with
-//! its task, because its waits and its effects are many layers apart.
+//! effect and never will. So does every other status that it repeats (`grpc/retry.rs`). Each call
+//! of such a client runs in a [`RedirectScope`], which is kept with its task, because its waits and
+//! its effects are many layers apart.
 //!
 //! Invariants:
 //!
 //! 1. Whatever may change any store calls [`begin_effect`] first. It calls [`cancel_effect`] only
-//!    once that change can never be applied (`proposal/pending.rs`).
+//!    once that change was rejected or can never be applied (`proposal/pending.rs`).
 //! 2. A call is redirected only while it has no effect, and only in [`or_redirect`], which drops
 //!    the waiting work in the same poll. Calls that need no other member never get there.
-//! 3. Work without a scope, such as a background job or a call of a client that would not retry,
-//!    is neither held nor redirected.
+//! 3. Work without a scope or a redirector, such as a background job or a call of a client that
+//!    would not retry, is neither held nor redirected.
 //! 4. A call that keeps returning may have no better endpoint. A member that only lags serves it.
 //!    Any other delays it longer, so that its client's attempts last until the member recovers.
 
@@ -71,16 +72,23 @@ struct Inner {
     delays: AtomicU32,
 }
 
-/// The redirection state of one call. Cheap to clone.
-#[derive(Clone)]
+/// The effects and the redirection state of one call. Cheap to clone. The default is never
+/// redirected.
+#[derive(Clone, Default)]
 pub struct RedirectScope(Arc<Call>);
 
+/// Marks work that outlives the cancellation of its call, and so may have an effect later.
+pub(super) struct DetachedWork(RedirectScope);
+
+#[derive(Default)]
 struct Call {
-    redirector: Redirector,
+    redirector: Option<Redirector>,
     client: Option<SocketAddr>,
     deadline: Option<Instant>,
     /// Number of changes that may be applied.
     effects: AtomicU32,
+    /// Number of [`DetachedWork`].
+    detached: AtomicU32,
     is_redirected: AtomicBool,
 }
 
@@ -101,13 +109,7 @@ impl Redirector {
         if deadline.is_some_and(|deadline| self.stop_redirecting(client, deadline)) {
             return None;
         }
-        let call = Call {
-            redirector: self.clone(),
-            client,
-            deadline,
-            effects: AtomicU32::new(0),
-            is_redirected: AtomicBool::new(false),
-        };
+        let call = Call { redirector: Some(self.clone()), client, deadline, ..Call::default() };
         Some(RedirectScope(Arc::new(call)))
     }
 
@@ -147,23 +149,41 @@ impl RedirectScope {
         Self::current().is_some_and(|scope| scope.0.is_redirected.load(Ordering::Relaxed))
     }
 
+    /// Returns whether the call that this task serves may have had an effect, or may still have one
+    /// although its handler is never polled again. False without a scope.
+    pub fn may_have_effect() -> bool {
+        // In this order, because detached work counts its effects before it ends.
+        Self::current().is_some_and(|Self(call)| {
+            call.detached.load(Ordering::Acquire) > 0 || call.has_effect()
+        })
+    }
+
+    /// Counts work as detached until the result is dropped.
+    pub(super) fn detach(self) -> DetachedWork {
+        self.0.detached.fetch_add(1, Ordering::Relaxed);
+        DetachedWork(self)
+    }
+
     /// Returns the scope of the call that this task serves, if any.
     pub(super) fn current() -> Option<RedirectScope> {
         SCOPE.try_with(Clone::clone).ok().flatten()
     }
 }
 
-impl Call {
-    fn health(&self) -> &HealthMonitor {
-        &self.redirector.0.health
+impl Drop for DetachedWork {
+    fn drop(&mut self) {
+        self.0.0.detached.fetch_sub(1, Ordering::Release);
     }
+}
 
+impl Call {
     /// Resolves when the call must be redirected.
     async fn redirected(&self) {
-        let mut states = self.health().subscribe();
+        let Some(redirector) = &self.redirector else { return pending().await };
+        let mut states = redirector.0.health.subscribe();
         while states.wait_for(|state| state.service == Service::Redirect).await.is_ok() {
             // Boxed to keep the future of every call small.
-            if Box::pin(self.try_redirect()).await {
+            if Box::pin(self.try_redirect(redirector)).await {
                 return;
             }
         }
@@ -171,8 +191,8 @@ impl Call {
     }
 
     /// Waits for one delay, and returns whether the call must be redirected then.
-    async fn try_redirect(&self) -> bool {
-        let Call { redirector, client, deadline, .. } = self;
+    async fn try_redirect(&self, redirector: &Redirector) -> bool {
+        let Call { client, deadline, .. } = self;
         let earlier = deadline.map_or(0, |deadline| redirector.attempts().take(*client, deadline));
         let short = redirector.next_delay();
         let delay = match deadline {
@@ -181,7 +201,7 @@ impl Call {
             Some(at) => ((*at - Instant::now()) / LONG_DELAY_DIVISOR).clamp(short, LONG_DELAY_MAX),
         };
         sleep(delay).await;
-        if self.health().state().service != Service::Redirect || self.has_effect() {
+        if redirector.0.health.state().service != Service::Redirect || self.has_effect() {
             return false;
         }
         if let Some(deadline) = deadline {
@@ -229,10 +249,11 @@ pub(super) async fn or_redirect<T>(
 /// Fails with [`Error::NotProposed`] at `deadline`, and with [`Error::Stopped`] if Raft stops.
 pub(super) async fn wait_until_serving(deadline: Instant) -> Result<(), Error> {
     let Some(RedirectScope(call)) = RedirectScope::current() else { return Ok(()) };
-    if call.health().state().service == Service::Serve || call.has_effect() {
+    let Some(Redirector(redirector)) = &call.redirector else { return Ok(()) };
+    if redirector.health.state().service == Service::Serve || call.has_effect() {
         return Ok(());
     }
-    let serving = Box::pin(timeout_at(deadline, call.health().wait_serving()));
+    let serving = Box::pin(timeout_at(deadline, redirector.health.wait_serving()));
     serving.await.unwrap_or(Err(Error::NotProposed))
 }
 
@@ -244,7 +265,7 @@ pub fn begin_effect() {
     }
 }
 
-/// Records that the change announced by [`begin_effect`] will never be applied.
+/// Records that the change announced by [`begin_effect`] was rejected, or will never be applied.
 pub(super) fn cancel_effect() {
     fail::fail_point!("proposed-write-redirected", |_| ());
     if let Some(RedirectScope(call)) = RedirectScope::current() {

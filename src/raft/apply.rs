@@ -31,6 +31,8 @@
 //!    the store may be ahead of the applied index.
 //! 6. The applier never waits for a consumer. A slow watch stream loses its queue, and the
 //!    listener must not block.
+//! 7. A change of users or roles is applied only after the local log durably has it as committed,
+//!    so the replay after a crash reaches it. Other entries may be applied sooner.
 
 mod handle;
 mod inline;
@@ -364,6 +366,14 @@ fn watch_batch(applied: &mut state_machine::ApplyResult) -> Option<Batch> {
     let events = std::mem::take(&mut applied.events);
     let revision: Revision = applied.revision;
     Some(Batch { revision, events })
+}
+
+/// Returns whether applying `entry` may change users, roles or whether authentication is enabled.
+pub fn changes_access(entry: &state_machine::Entry) -> bool {
+    fail::fail_point!("access-change-not-synced", |_| false);
+    let Payload::Command(command) = &entry.payload else { return false };
+    let operation = command.operation.as_ref();
+    operation.is_some_and(|operation| state_machine::command_info(operation).changes_access)
 }
 
 pub fn decode_entry(entry: raft_log::Entry, formats: &Formats) -> io::Result<state_machine::Entry> {

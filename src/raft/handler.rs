@@ -31,6 +31,8 @@ pub struct RaftHandler {
     pub join: Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>,
     pub members: watch::Receiver<Arc<Members>>,
     pub initial_members: Vec<Member>,
+    /// Implements [`Handler::forced_history`].
+    pub forced_history: Box<dyn Fn() -> Option<u64> + Send + Sync>,
     /// The JSON body of `GET /version`.
     pub version: Box<dyn Fn(Versions) -> String + Send + Sync>,
 }
@@ -102,5 +104,9 @@ impl Handler for RaftHandler {
 
     fn former_ids(&self) -> Vec<ClusterId> {
         self.members.borrow().former_ids.clone()
+    }
+
+    fn forced_history(&self) -> Option<u64> {
+        (self.forced_history)()
     }
 }

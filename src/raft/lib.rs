@@ -57,8 +57,8 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 pub use applied::ApplyProgress;
-pub use apply::decode_entry;
 pub use apply::{ApplyEvent, ApplyListener, EntryType, Outcome, ProposalId};
+pub use apply::{changes_access, decode_entry};
 pub use clock::WallClock;
 pub use clocks::{Clocks, Micros, SystemClocks};
 pub use divergence::Divergence;

@@ -45,7 +45,7 @@ pub struct LocalReads {
 
 impl LocalReads {
     /// Waits until the obligations of earlier processes have ended. The caller must hold the data
-    /// directory's lock. An `error_bound` of zero selects the kernel's; `run` identifies the
+    /// directory's lock. An `error_bound` of zero selects chronyd's; `run` identifies the
     /// process.
     pub async fn start(
         clocks: Arc<dyn Clocks>,

@@ -435,7 +435,7 @@ mod tests {
             Ok(())
         }
 
-        fn on_refused(&self, _: MemberId, _: &Refusal) {}
+        fn on_refused(&self, _: MemberId, _: u64, _: &Refusal) {}
     }
 
     fn client(to: u64, lane: Lane) -> PeerClient {

@@ -54,10 +54,11 @@ impl AsyncRuntime for SeededTokio {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        match SEED.try_with(next) {
-            Ok(seed) => TokioRuntime::spawn(SEED.scope(Cell::new(seed), future)),
-            Err(_) => TokioRuntime::spawn(future),
-        }
+        // Boxed, because tokio's task code is compiled again for each type of future.
+        TokioRuntime::spawn(match SEED.try_with(next) {
+            Ok(seed) => SEED.scope(Cell::new(seed), future).boxed(),
+            Err(_) => future.boxed(),
+        })
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -59,15 +59,15 @@ pub struct RaftDeps {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("{0}")]
+    #[error(transparent)]
     Timing(#[from] openraft::ConfigError),
-    #[error("{0}")]
+    #[error(transparent)]
     Storage(#[from] storage::Error),
-    #[error("{0}")]
+    #[error(transparent)]
     Log(#[from] raft_log::Error),
     #[error("cannot listen on {url}: {error}")]
     Bind { url: String, error: io::Error },
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] io::Error),
     /// Matches etcd's message.
     #[error(
@@ -80,6 +80,7 @@ pub enum StartError {
          remove it and add it again, with a new --data-dir, using `etcdctl member add --learner`"
     )]
     AlreadyVoter,
+    /// Holds the path of the log's directory, or of its newest file.
     #[error(
         "the Raft log in {} is missing, and with it the latest writes and this member's vote; put \
          its files back or replace the member. If this is the only copy of the data, \
@@ -87,6 +88,12 @@ pub enum StartError {
         .0.display()
     )]
     LogMissing(std::path::PathBuf),
+    #[error(
+        "the store in {} is missing or older than the Raft log; put its files back or replace the \
+         member",
+        .0.display()
+    )]
+    StoreMissing(std::path::PathBuf),
     /// The local data differs from that of other members.
     #[error("{0}")]
     Inconsistent(String),

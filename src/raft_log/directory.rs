@@ -4,6 +4,7 @@ use std::{collections::VecDeque, io, path::PathBuf, sync::Arc};
 
 use super::{
     Error, File, FileSystem, Options,
+    marker::Marker,
     metadata::LogMetadata,
     rewrite,
     segment::{self, ActiveSegment, HEADER_BYTES, Header, Position, Segment},
@@ -23,6 +24,7 @@ pub struct LogDir {
     pub group: u32,
     pub(super) keys: Keyring,
     pub(super) fs: Arc<dyn FileSystem>,
+    pub(super) marker: Option<Marker>,
     dir: PathBuf,
     segment_bytes: u64,
     spares: VecDeque<Spare>,
@@ -42,6 +44,7 @@ impl LogDir {
         LogDir {
             group: options.group,
             keys: options.keys.clone(),
+            marker: options.marker_dir.clone().map(|dir| Marker::new(fs.clone(), dir)),
             fs,
             dir: options.dir.clone(),
             segment_bytes: segment::capacity_for(options.segment_bytes, 0),
@@ -72,10 +75,27 @@ impl LogDir {
         Ok(sequences)
     }
 
+    /// Fails if the marker names a segment after `newest`, the newest one that exists.
+    pub(super) fn check_newest(&self, newest: Option<u64>) -> Result<(), Error> {
+        fail::fail_point!("lost-segments-ignored", |_| Ok(()));
+        match self.marker.as_ref().map(Marker::read).transpose()?.flatten() {
+            Some(recorded) if Some(recorded) > newest => {
+                Err(Error::SegmentLost { file: self.dir.join(segment::file_name(recorded)) })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Durably records that the segment `sequence`, whose name is durable, must exist.
+    pub(super) fn record_newest(&self, sequence: u64) -> io::Result<()> {
+        self.marker.as_ref().map_or(Ok(()), |marker| marker.record(sequence))
+    }
+
     /// Opens a segment and verifies its header.
     pub fn open(&self, sequence: u64) -> Result<(Segment, Header), Error> {
         let path = self.dir.join(segment::file_name(sequence));
-        let file = self.fs.open(&path)?;
+        let file =
+            self.fs.open(&path).map_err(|error| Error::Open { file: path.clone(), error })?;
         let header = Header::decode(&header_bytes(&*file)?).map_err(|err| err.with_path(&path))?;
         if header.group != self.group {
             return Err(Error::Group { file: path, found: header.group, expected: self.group });
@@ -97,7 +117,7 @@ impl LogDir {
 
     /// Turns a spare file into the next segment, large enough for a record of `record_bytes`.
     ///
-    /// The header and the file name are durable before any record is written.
+    /// The header, the file name and the marker are durable before any record is written.
     pub fn activate(
         &mut self,
         sequence: u64,
@@ -125,6 +145,7 @@ impl LogDir {
         let path = self.dir.join(segment::file_name(sequence));
         self.fs.rename(&spare_path, &path)?;
         self.sync()?;
+        self.record_newest(sequence)?;
         let start = header.start();
         let zeroed = if recycled { size } else { HEADER_BYTES as u64 };
         let segment = Arc::new(Segment { sequence, path, file, cipher });

@@ -4,6 +4,7 @@
 
 pub(crate) mod faulty;
 pub(crate) mod no_sync;
+pub(crate) mod pinned;
 pub(crate) mod stall;
 
 use std::{

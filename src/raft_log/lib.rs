@@ -6,7 +6,7 @@
 //! never verify. The header also stores the log metadata at the start of the segment, so older
 //! segments can be deleted whole, and the end position of the previous segment, so missing records
 //! are detected. A segment is renamed into place once its header is durable, and only then receives
-//! records.
+//! records. A marker outside the directory names the newest segment (`marker.rs`).
 //!
 //! **Writing** (`writer.rs`). All queued requests share one write and one fdatasync. The writer
 //! then appends a *sync mark* with the durable offset, without another fsync, and only then runs
@@ -35,6 +35,7 @@ mod cache;
 mod directory;
 mod extents;
 pub mod fs;
+mod marker;
 mod metadata;
 pub mod record;
 mod recovery;
@@ -59,6 +60,7 @@ pub use crate::fs::{
     File, FileSystem, OsFs,
     faulty::{Fault, FaultyFs},
     no_sync::NoSyncFs,
+    pinned::PinnedFs,
     stall::StallFs,
 };
 use base::{
@@ -100,6 +102,9 @@ pub struct State {
 #[derive(Clone, Debug)]
 pub struct Options {
     pub dir: PathBuf,
+    /// An existing directory outside `dir`, for the marker of the newest segment. Without it, a log
+    /// that has lost its newest segments opens as a shorter one.
+    pub marker_dir: Option<PathBuf>,
     /// The Raft group of all records. Currently always 0.
     pub group: u32,
     pub segment_bytes: u64,
@@ -112,7 +117,14 @@ pub struct Options {
 impl Options {
     /// Returns the options of an unencrypted log of group 0.
     pub fn new(dir: impl Into<PathBuf>, segment_bytes: u64, cache_bytes: usize) -> Options {
-        Options { dir: dir.into(), group: 0, segment_bytes, cache_bytes, keys: Keyring::default() }
+        Options {
+            dir: dir.into(),
+            marker_dir: None,
+            group: 0,
+            segment_bytes,
+            cache_bytes,
+            keys: Keyring::default(),
+        }
     }
 }
 
@@ -146,6 +158,11 @@ impl LogReader {
     /// Changes [`Options::cache_bytes`].
     pub fn resize_cache(&self, bytes: usize) {
         self.0.resize_cache(bytes);
+    }
+
+    /// See [`Log::flush`].
+    pub async fn flush(&self) -> io::Result<()> {
+        self.0.flush().await
     }
 
     /// Returns the total size of the entry records on disk.
@@ -191,8 +208,10 @@ pub type FlushCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 /// An error opening the log.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] io::Error),
+    #[error("log file {}: {error}", file.display())]
+    Open { file: PathBuf, error: io::Error },
     /// Acknowledged data is corrupt. The files are left unmodified.
     #[error("log file {} is corrupt at offset {offset}: {reason}", file.display())]
     Corrupt { file: PathBuf, offset: u64, reason: &'static str },
@@ -206,6 +225,16 @@ pub enum Error {
     /// A missing segment held entries that have not been purged.
     #[error("log in {} has no entries from {first} to {last}", dir.display())]
     Missing { dir: PathBuf, first: u64, last: u64 },
+    /// The newest segment is missing, and with it votes or acknowledged entries.
+    #[error("log file {} is missing", file.display())]
+    SegmentLost { file: PathBuf },
+}
+
+impl Error {
+    /// Returns whether acknowledged data is damaged or gone.
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Error::Corrupt { .. } | Error::Missing { .. } | Error::SegmentLost { .. })
+    }
 }
 
 /// A handle to an open log. Cheap to clone.
@@ -225,6 +254,14 @@ impl Log {
             Ok(names) => names.iter().all(|name| segment::parse_sequence(name).is_none()),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
+    }
+
+    /// Lets the log open without its newest segments, if they are lost.
+    ///
+    /// # Errors
+    /// Fails if the marker cannot be removed.
+    pub fn accept_lost_segments(fs: Arc<dyn FileSystem>, options: &Options) -> io::Result<()> {
+        LogDir::new(fs, options).marker.as_ref().map_or(Ok(()), marker::Marker::clear)
     }
 
     /// Opens the log in `options.dir`, creating it if needed.
@@ -253,6 +290,17 @@ impl Log {
     /// Frees most of the cache up to index `applied`. The entries remain readable from disk.
     pub fn evict_applied(&self, applied: u64) {
         self.handle.0.evict_applied(applied);
+    }
+
+    /// Returns whether the log has all its entries after `applied`, so that they can be replayed
+    /// onto a store that ends there.
+    ///
+    /// # Errors
+    /// Fails if an entry cannot be read.
+    pub fn can_replay_after(&self, applied: Option<LogId>) -> io::Result<bool> {
+        let next = metadata::index_after(applied);
+        let first = self.entries(next..u64::MAX, 0)?.first().map(|entry| entry.id.index);
+        Ok(metadata::index_after(self.state().purged) <= next && first.is_none_or(|it| it == next))
     }
 
     pub fn reader(&self) -> LogReader {
@@ -290,12 +338,9 @@ impl Log {
         receiver.await.unwrap_or_else(|_| Err(state::stopped_error()))
     }
 
-    /// Waits until all previously queued writes are durable.
+    /// Waits until all previously queued writes and the commit position are durable.
     pub async fn flush(&self) -> io::Result<()> {
-        let (sender, receiver) = oneshot::channel();
-        // The caller may have been cancelled.
-        self.append(Vec::new(), Box::new(move |result| drop(sender.send(result))));
-        receiver.await.unwrap_or_else(|_| Err(state::stopped_error()))
+        self.handle.0.flush().await
     }
 
     /// Updates the commit position in memory. It is persisted with the next batch.

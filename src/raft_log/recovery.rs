@@ -42,13 +42,8 @@
 //!    mix with torn ones that have the same salt. It never resumes in an encrypted segment, whose
 //!    key stream a lost write may have used, nor in a plain one if there is an active key.
 //! 7. The returned commit index does not exceed the last index.
-//!
-//! # Known limit
-//!
-//! Invariant 7 is enforced in memory only. If log files are lost or replaced with older copies, so
-//! that the log ends below the saved commit index, that index stays on disk. Entries appended
-//! afterwards, up to that index, are then treated as committed at the next start. A member's own
-//! writes cannot produce this state.
+//! 8. The segment that the marker names exists, or a later one does. No record is written to a
+//!    segment before the marker names it.
 
 use std::{collections::VecDeque, io, sync::Arc};
 
@@ -102,6 +97,7 @@ enum Remainder {
 /// Recovers the log in `dir` and prepares it for writing.
 pub(super) fn recover(dir: &mut LogDir) -> Result<RecoveredLog, Error> {
     let sequences = dir.scan()?;
+    dir.check_newest(sequences.last().copied())?;
     // Segments are removed oldest first, but a removed one may reappear after a crash.
     let consecutive = sequences.windows(2).rev().take_while(|pair| pair[0] + 1 == pair[1]).count();
     let (stale, live) = sequences.split_at(sequences.len().saturating_sub(consecutive + 1));
@@ -170,6 +166,7 @@ fn resume(
     dir.sync()?;
     match rest {
         Remainder::Zeros if header.key.is_none() && dir.keys.active().is_none() => {
+            dir.record_newest(newest.sequence)?;
             let segment = newest.clone();
             let end = tail.end;
             let zeroed = tail.end.offset;

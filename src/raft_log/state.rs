@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::sync::{Notify, SetOnce};
+use tokio::sync::{Notify, SetOnce, oneshot};
 
 use super::{
     Entry, FlushCallback, State,
@@ -192,6 +192,13 @@ impl LogCore {
         inner.cache.push(&entries, seq);
         inner.queued_bytes += entries.iter().map(|entry| entry.payload.len()).sum::<usize>();
         self.enqueue(inner, Request::Append { entries, seq, callback });
+    }
+
+    pub async fn flush(&self) -> io::Result<()> {
+        let (sender, receiver) = oneshot::channel();
+        // The caller may have been cancelled.
+        self.append(Vec::new(), Box::new(move |result| drop(sender.send(result))));
+        receiver.await.unwrap_or_else(|_| Err(stopped_error()))
     }
 
     pub fn truncate_after(&self, last: Option<LogId>) {

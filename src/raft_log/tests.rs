@@ -12,7 +12,7 @@ use super::*;
 const DIR: &str = "/log";
 
 fn options(cache_bytes: usize) -> Options {
-    Options::new(DIR, 4096, cache_bytes)
+    Options { marker_dir: Some("/".into()), ..Options::new(DIR, 4096, cache_bytes) }
 }
 
 fn id(term: u64, index: u64) -> LogId {
@@ -246,6 +246,36 @@ fn rejects_truncated_or_missing_segment() {
 }
 
 #[test]
+fn opens_without_newest_segments_only_on_request() {
+    for lost in 1..=2 {
+        let (fs, ..) = populated_log();
+        let paths = segments(&fs);
+        paths.iter().rev().take(lost).for_each(|path| fs.remove(path).unwrap());
+        let error = TestLog::open(&fs, options(0)).err().unwrap();
+        assert_eq!(error.to_string(), "log file /log/0000000000000002.log is missing");
+        Log::accept_lost_segments(Arc::new(fs.clone()), &options(0)).unwrap();
+        assert_eq!(TestLog::open(&fs, options(0)).unwrap().entries().is_empty(), lost == 2);
+    }
+}
+
+/// The sizes put the end of the segment at every position between the records.
+#[test]
+fn flush_completes_after_the_commit_record() {
+    for size in (3300..3500).step_by(8) {
+        let (fs, mut t) = empty_log();
+        t.append(vec![entry(1, 1, size)]);
+        t.log.save_committed(Some(id(1, 1)));
+        let (sender, crashed) = mpsc::channel();
+        t.log.append(Vec::new(), Box::new(move |_| sender.send(fs.fork()).unwrap()));
+        t.flush();
+        let fs = crashed.recv().unwrap();
+        fs.lose_power();
+        let reopened = TestLog::open(&fs, options(0)).unwrap();
+        assert_eq!(reopened.log.state().committed, Some(id(1, 1)), "{size}");
+    }
+}
+
+#[test]
 fn rejects_renamed_or_foreign_segment() {
     let (fs, ..) = populated_log();
     let paths = segments(&fs);
@@ -404,8 +434,10 @@ fn idle_restarts_use_no_extra_space() {
 #[test]
 fn persists_to_real_files_with_writer_thread() {
     let dir = tempfile::tempdir().unwrap();
-    let options =
-        Options { dir: dir.path().join("member/log"), segment_bytes: 64 << 10, ..options(1000) };
+    let options = Options {
+        marker_dir: Some(dir.path().to_owned()),
+        ..Options::new(dir.path().join("member/log"), 64 << 10, 1000)
+    };
     let mut expected = Vec::new();
     for term in 1..4 {
         let (log, writer) = Log::open(Arc::new(OsFs), options.clone()).unwrap();

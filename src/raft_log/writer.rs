@@ -70,29 +70,17 @@ impl Writer {
     }
 
     fn process(&mut self, work: Work) {
+        // An empty append is a flush, which covers the commit record. Its callback, and all later
+        // ones for the sake of their order, must not run when the batch is written in parts.
+        let mut after_commit = Vec::new();
         for request in work.requests {
-            match request {
-                Request::Append { entries, seq, callback } => {
-                    self.try_step(|writer| writer.append(&entries, seq));
-                    self.batch.callbacks.push(callback);
-                }
-                Request::TruncateAfter(last) => self.try_step(|writer| writer.truncate_after(last)),
-                Request::PurgeTo(upto) => self.try_step(|writer| writer.purge(upto)),
-                Request::Vote(vote, callback) => {
-                    self.try_step(|writer| {
-                        writer.put(&Record::Vote(vote))?;
-                        writer.meta.state.vote = Some(vote);
-                        Ok(())
-                    });
-                    self.batch.callbacks.push(callback);
-                }
-                Request::Rekey(step, callback) => {
-                    self.try_step(|writer| match step {
-                        Rekey::StartSegment => writer.change_key(),
-                        Rekey::Replace(copy) => writer.replace(copy),
-                    });
-                    self.batch.callbacks.push(callback);
-                }
+            let is_flush =
+                matches!(&request, Request::Append { entries, .. } if entries.is_empty());
+            let callback = self.encode(request);
+            if is_flush || !after_commit.is_empty() {
+                after_commit.extend(callback);
+            } else {
+                self.batch.callbacks.extend(callback);
             }
         }
         // Write the commit record after its entries, so that a torn tail cannot orphan it.
@@ -103,6 +91,7 @@ impl Writer {
                 Ok(())
             });
         }
+        self.batch.callbacks.append(&mut after_commit);
         self.try_step(Writer::flush);
         self.try_step(|writer| match std::mem::take(&mut writer.batch.used_spare) {
             true => writer.dir.maintain_spares(),
@@ -111,6 +100,39 @@ impl Writer {
         if let Some(error) = self.core.failure.get() {
             for callback in std::mem::take(&mut self.batch).callbacks {
                 callback(Err(clone_error(error)));
+            }
+        }
+    }
+
+    /// Adds `request` to the batch, and returns its callback.
+    fn encode(&mut self, request: Request) -> Option<FlushCallback> {
+        match request {
+            Request::Append { entries, seq, callback } => {
+                self.try_step(|writer| writer.append(&entries, seq));
+                Some(callback)
+            }
+            Request::TruncateAfter(last) => {
+                self.try_step(|writer| writer.truncate_after(last));
+                None
+            }
+            Request::PurgeTo(upto) => {
+                self.try_step(|writer| writer.purge(upto));
+                None
+            }
+            Request::Vote(vote, callback) => {
+                self.try_step(|writer| {
+                    writer.put(&Record::Vote(vote))?;
+                    writer.meta.state.vote = Some(vote);
+                    Ok(())
+                });
+                Some(callback)
+            }
+            Request::Rekey(step, callback) => {
+                self.try_step(|writer| match step {
+                    Rekey::StartSegment => writer.change_key(),
+                    Rekey::Replace(copy) => writer.replace(copy),
+                });
+                Some(callback)
             }
         }
     }

@@ -124,7 +124,7 @@ settings! {
             "Reject membership changes that would cause quorum loss.";
         clock_error_bound: Duration = "0s",
             "Largest error of this machine's clock, for the read mode commit-wait. 0 takes it from \
-             the kernel.";
+             chronyd.";
     }
     Security {
         self_signed_cert_validity: u64 = "1",

@@ -1,6 +1,6 @@
 //! In-memory cache of the applied auth rules, for the read path.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwapOption;
 
@@ -16,7 +16,22 @@ use store::auth::{Rules, table::State};
 #[derive(Clone, Default)]
 pub struct AuthCache(Arc<ArcSwapOption<Rules>>);
 
+/// Identifies cached rules without keeping them in memory. The default matches none.
+#[derive(Clone, Default)]
+pub struct RulesVersion(Weak<Rules>);
+
 impl AuthCache {
+    /// Returns whether the stored rules may have changed since `seen`, and updates it. Rules that
+    /// are read afterwards are at least as new as `seen`. While they change, always returns true.
+    pub fn has_changed(&self, seen: &mut RulesVersion) -> bool {
+        let cached = self.0.load();
+        if cached.as_ref().is_some_and(|rules| Arc::as_ptr(rules) == seen.0.as_ptr()) {
+            return false;
+        }
+        seen.0 = cached.as_ref().map(Arc::downgrade).unwrap_or_default();
+        true
+    }
+
     /// Must be called before the stored rules change.
     pub fn invalidate(&self) {
         self.0.store(None);

@@ -36,6 +36,12 @@ pub(super) trait Replicated: Sized {
         Self::INFO.format
     }
 
+    /// Returns whether this instance may change users, roles or whether authentication is enabled.
+    /// A member applies such a command only once it would apply it again after a crash.
+    fn changes_access(&self) -> bool {
+        Self::INFO.changes_access
+    }
+
     /// Applies the command. All checks must precede the first change, so that a rejected command
     /// leaves the batch untouched.
     fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError>;
@@ -66,6 +72,8 @@ pub struct CommandInfo {
     pub(super) permission: RequiredPermission,
     /// The oldest format whose releases apply the command identically.
     pub format: Format,
+    /// See [`Replicated::changes_access`].
+    pub changes_access: bool,
 }
 
 /// The members that apply a command. A member applies it fully or not at all, so commands that
@@ -104,7 +112,7 @@ impl CommandInfo {
         Self { scope: ApplyScope::Keys, format: Format::MIGRATION, ..Self::cluster(None) };
 
     fn new<C: Replicated>(command: &C) -> Self {
-        Self { format: command.format(), ..C::INFO }
+        Self { format: command.format(), changes_access: command.changes_access(), ..C::INFO }
     }
 
     /// For commands on keys, leases and tokens.
@@ -113,12 +121,22 @@ impl CommandInfo {
         space: SpaceUse,
         permission: RequiredPermission,
     ) -> Self {
-        Self { kind: Some(kind), scope: ApplyScope::Keys, space, permission, format: Format::FIRST }
+        Self {
+            kind: Some(kind),
+            scope: ApplyScope::Keys,
+            space,
+            permission,
+            format: Format::FIRST,
+            changes_access: false,
+        }
     }
 
     /// For commands on users and roles.
     pub(super) const fn auth(kind: RequestKind) -> Self {
-        Self::store(kind, SpaceUse::Exempt, RequiredPermission::Root)
+        Self {
+            changes_access: true,
+            ..Self::store(kind, SpaceUse::Exempt, RequiredPermission::Root)
+        }
     }
 
     /// For commands on the membership and cluster-wide settings.
@@ -126,7 +144,7 @@ impl CommandInfo {
         let scope = ApplyScope::Cluster;
         let space = SpaceUse::Exempt;
         let permission = RequiredPermission::None;
-        Self { kind, scope, space, permission, format: Format::FIRST }
+        Self { kind, scope, space, permission, format: Format::FIRST, changes_access: false }
     }
 }
 
@@ -150,13 +168,25 @@ macro_rules! commands {
             state: State<'_, '_>,
         ) -> Result<Effects, ApplyError> {
             match operation {
-                $(Operation::$command(command) => command.apply(state),)*
+                $(Operation::$command(command) => apply_declared(command, state),)*
             }
         }
     };
 }
 
 base::each_command!(commands);
+
+/// Applies `command`. Debug builds check that it changes access only if it says so.
+fn apply_declared(command: impl Replicated, state: State<'_, '_>) -> Result<Effects, ApplyError> {
+    if !cfg!(debug_assertions) || command.changes_access() {
+        return command.apply(state);
+    }
+    let before = Arc::clone(state.rules);
+    let rules = state.rules;
+    let effects = command.apply(State { rules: &mut *rules, ..state });
+    assert!(Arc::ptr_eq(&before, rules), "a command has changed access without declaring it");
+    effects
+}
 
 /// Builds an internal command that is appended to the log without going through the proposer. It
 /// must have the first format, since only the proposer checks that all members support a newer one.

@@ -58,7 +58,7 @@ use store::{
 };
 
 pub use alarm::{COMPACTION_KEY, txn_takes_space};
-pub use auth_cache::AuthCache;
+pub use auth_cache::{AuthCache, RulesVersion};
 pub use command::{CommandInfo, baseline_command, command_info, command_name};
 pub use migration::{REVISION_BUMP, has_data};
 pub use mirror::discard_copy;

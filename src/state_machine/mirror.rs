@@ -35,6 +35,10 @@ use store::{
 impl Replicated for Box<Mirror> {
     const INFO: CommandInfo = CommandInfo::MIGRATION;
 
+    fn changes_access(&self) -> bool {
+        matches!(self.change, Some(Change::Users(_) | Change::End(_)))
+    }
+
     fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let change = self.change.ok_or(Rejection::Malformed("mirror has no change"))?;
         let stage = state.standby.stage();

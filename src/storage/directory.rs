@@ -6,17 +6,17 @@
 use std::{
     fs::{self, File, TryLockError},
     io::{self, Write},
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Mutex, PoisonError},
 };
 
 use super::{
     Error, Format,
-    engine::{corrupt_files, files_error},
+    engine::{corrupt_files, files_error, unusable_files},
 };
 use base::{
     encryption::Keyring,
-    fs::{AtomicFile, IfExists},
+    fs::{AtomicFile, IfExists, PinnedPath},
 };
 
 const CURRENT: &str = "CURRENT";
@@ -29,10 +29,16 @@ const ENCRYPTED_TAG: &str = " encrypted";
 const LOCK: &str = "LOCK";
 
 pub(super) struct Directory {
-    path: PathBuf,
+    path: PinnedPath,
     /// Whether `CURRENT` gets [`ENCRYPTED_TAG`]. The lock serializes the writes of that file.
     is_encrypted: Mutex<bool>,
     _lock: File,
+}
+
+/// Returns whether a store may have been created at `path`. Opening it reports why it cannot be
+/// read.
+pub fn exists(path: &Path) -> bool {
+    path.join(CURRENT).try_exists().unwrap_or(true)
 }
 
 /// Returns whether the store at `path` may have encrypted files.
@@ -45,15 +51,16 @@ impl Directory {
     /// Locks the directory, and marks it as encrypted if there are `keys`.
     pub(super) fn open(path: &Path, keys: &Keyring) -> Result<Directory, Error> {
         fs::create_dir_all(path).map_err(|error| files_error(path, &error))?;
-        let lock = File::create(path.join(LOCK)).map_err(|error| files_error(path, &error))?;
+        let pinned = PinnedPath::open(path).map_err(|error| files_error(path, &error))?;
+        let lock = File::create(pinned.join(LOCK)).map_err(|error| files_error(path, &error))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => {
                 Error::Files { path: path.into(), reason: "is in use by another process".into() }
             }
             TryLockError::Error(error) => files_error(path, &error),
         })?;
-        let is_marked = is_marked_encrypted(path);
-        let dir = Directory { path: path.into(), is_encrypted: Mutex::new(is_marked), _lock: lock };
+        let is_marked = is_marked_encrypted(&pinned);
+        let dir = Directory { path: pinned, is_encrypted: Mutex::new(is_marked), _lock: lock };
         match (is_marked, keys.is_empty()) {
             // RocksDB would report the files as corrupt.
             (true, true) => Err(Error::Files {
@@ -72,7 +79,7 @@ impl Directory {
         self.current()?.map_or(Ok(()), |current| self.write_current(current, value, &mut |_| ()))
     }
 
-    pub(super) fn generation(&self, number: u64) -> PathBuf {
+    pub(super) fn generation(&self, number: u64) -> PinnedPath {
         self.path.join(format!("{PREFIX}{number}"))
     }
 
@@ -100,7 +107,7 @@ impl Directory {
                 Format::NEWEST as u64
             ),
         };
-        Err(Error::Files { path, reason })
+        Err(unusable_files(&path, reason))
     }
 
     /// Returns the numbers of all generations on disk.

@@ -69,7 +69,7 @@ fn add_usage(path: &Path, usage: &mut KeyUsage) -> io::Result<()> {
         Ok(())
     };
     // RocksDB deletes files at any time.
-    add().or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    base::fs::ignore_not_found(add())
 }
 
 fn children(dir: &Path) -> io::Result<Vec<PathBuf>> {

@@ -1,10 +1,6 @@
 //! Opening and creating the generations of a store.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fmt::Display, fs, path::Path, sync::Arc};
 
 use rocksdb::{DB, Env, InfoLogger, LogLevel, Options};
 use tracing::warn;
@@ -13,7 +9,11 @@ use super::{
     Error, Format, Location, backlog::BacklogTask, column_families::Families, directory::Directory,
     encryption, generation::Generation, tuning::Tuning, verify,
 };
-use base::{encryption::Keyring, types::LogId};
+use base::{
+    encryption::Keyring,
+    fs::{PinnedPath, unpin},
+    types::LogId,
+};
 
 /// Opens and creates the generations at one location.
 pub(super) struct Engine {
@@ -89,9 +89,8 @@ impl Engine {
         let probe = self.open_read_only(&options, path.clone(), number)?;
         probe.check_format()?;
         if !probe.read_applied()?.is_some_and(can_replay) {
-            let reason =
-                "files are missing, and the log starts after the last complete state".into();
-            return Err(Error::Files { path, reason });
+            let reason = "files are missing, and the log starts after the last complete state";
+            return Err(unusable_files(&path, reason));
         }
         drop(probe);
         dir.remove_stale(number)?;
@@ -170,7 +169,7 @@ impl Engine {
         Ok(generation)
     }
 
-    fn open(&self, options: &Options, path: PathBuf, number: u64) -> Result<Generation, Error> {
+    fn open(&self, options: &Options, path: PinnedPath, number: u64) -> Result<Generation, Error> {
         let families = Families::list(options, &path)?;
         let cfs = self.tuning.descriptors(&families, self.format);
         let db = DB::open_cf_descriptors(options, &path, cfs);
@@ -188,7 +187,7 @@ impl Engine {
     fn open_read_only(
         &self,
         options: &Options,
-        path: PathBuf,
+        path: PinnedPath,
         number: u64,
     ) -> Result<Generation, Error> {
         let families = Families::list(options, &path)?;
@@ -239,7 +238,7 @@ impl Engine {
 fn error_logger() -> InfoLogger {
     InfoLogger::new_callback_logger(LogLevel::Error, |level, message| {
         if matches!(level, LogLevel::Error | LogLevel::Fatal) {
-            warn!(error = message, "RocksDB reported an error");
+            warn!(error = unpin(message), "RocksDB reported an error");
         }
     })
 }
@@ -249,8 +248,8 @@ pub(super) fn engine_error(error: rocksdb::Error) -> Error {
         verify::flag_corruption();
     }
     match is_corrupt_or_missing(&error) {
-        true => Error::CorruptFiles(error.to_string()),
-        false => Error::Engine(error.to_string()),
+        true => Error::CorruptFiles(unpin(error.as_ref())),
+        false => Error::Engine(unpin(error.as_ref())),
     }
 }
 
@@ -258,19 +257,24 @@ pub(super) fn engine_error(error: rocksdb::Error) -> Error {
 pub(super) fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
     match is_corrupt_or_missing(error) {
         true => corrupt_files(path, error),
-        false => Error::Files { path: path.into(), reason: error.to_string() },
+        false => unusable_files(path, error),
     }
 }
 
 pub(super) fn files_error(path: &Path, error: &std::io::Error) -> Error {
     match error.kind() {
         std::io::ErrorKind::NotFound => corrupt_files(path, error),
-        _ => Error::Files { path: path.into(), reason: error.to_string() },
+        _ => unusable_files(path, error),
     }
 }
 
-pub(super) fn corrupt_files(path: &Path, reason: impl std::fmt::Display) -> Error {
-    Error::CorruptFiles(format!("{}: {reason}", path.display()))
+/// Returns the error for files that are intact, but cannot be used.
+pub(super) fn unusable_files(path: &Path, reason: impl Display) -> Error {
+    Error::Files { path: unpin(&path.to_string_lossy()).into(), reason: unpin(&reason.to_string()) }
+}
+
+pub(super) fn corrupt_files(path: &Path, reason: impl Display) -> Error {
+    Error::CorruptFiles(unpin(&format!("{}: {reason}", path.display())))
 }
 
 fn is_corrupt_or_missing(error: &rocksdb::Error) -> bool {

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -15,14 +15,14 @@ use super::{
     Error, KeyCountCache, Sizes,
     backlog::{Backlog, BacklogTask},
     column_families::{self, Families},
-    engine::engine_error,
+    engine::{engine_error, unusable_files},
     observe::timed,
     sizes::{BatchSize, DbStats, SizeAccounting},
     tables::{self, FORMAT, MetaKey, Table},
     tuning::{BOTTOMMOST_DELAY_SECS, TOMBSTONE_THRESHOLD},
     version_cache::LatestVersionCache,
 };
-use base::types::LogId;
+use base::{fs::PinnedPath, types::LogId};
 
 /// Maximum per-row overhead in a RocksDB write batch.
 const ROW_OVERHEAD_BYTES: usize = 12;
@@ -46,7 +46,7 @@ pub(super) struct Generation {
 
 /// Removes a retired generation's files on drop.
 struct FileGuard {
-    path: Option<PathBuf>,
+    path: Option<PinnedPath>,
     retired: AtomicBool,
 }
 
@@ -55,7 +55,7 @@ impl Generation {
     pub(super) fn new(
         db: DB,
         families: Families,
-        path: Option<PathBuf>,
+        path: Option<PinnedPath>,
         number: u64,
         task: Arc<BacklogTask>,
     ) -> Self {
@@ -248,16 +248,16 @@ impl Generation {
 
     /// Fails if this release does not support the row format.
     pub(super) fn check_format(&self) -> Result<(), Error> {
-        let path = self.files.path.as_deref().unwrap_or(Path::new("")).to_owned();
+        let path = self.files.path.as_deref().unwrap_or(Path::new(""));
         let row = self.db.get(Table::Meta.key(&MetaKey::Format.key())).map_err(engine_error)?;
         let number = row.as_deref().and_then(|row| row.try_into().ok()).map(u64::from_be_bytes);
         match number {
             Some(FORMAT) => Ok(()),
-            Some(other) => Err(Error::Files {
+            Some(other) => Err(unusable_files(
                 path,
-                reason: format!("has format {other}; this release supports format {FORMAT}"),
-            }),
-            None => Err(Error::Files { path, reason: "has no format version".into() }),
+                format!("has format {other}; this release supports format {FORMAT}"),
+            )),
+            None => Err(unusable_files(path, "has no format version")),
         }
     }
 }

@@ -64,7 +64,7 @@ pub use batch::Batch;
 pub use bulk_deletion::{BulkDeletion, KeyList};
 pub use column_families::Format;
 pub use cursor::{Cursor, UpperBound};
-pub use directory::is_marked_encrypted;
+pub use directory::{exists, is_marked_encrypted};
 pub use disk_space::{SizeUnit, check_free_space, free_bytes, share_of_disk, total_bytes};
 pub use encryption::key_usage;
 pub use key_count::{CountGap, KeyChange, KeyCountCache, RangeBoundaries};

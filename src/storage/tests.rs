@@ -375,6 +375,22 @@ fn recovers_from_interrupted_first_start() {
 }
 
 #[test]
+fn store_stays_with_a_directory_that_is_replaced() {
+    let tmp = TempDir::new().unwrap();
+    let [path, moved, other] = ["state", "moved", "other"].map(|name| tmp.path().join(name));
+    fill(&open(&other), 1, 3, "other");
+    let storage = open(&path);
+    fs::rename(&path, &moved).unwrap();
+    fs::rename(&other, &path).unwrap();
+    for index in 1..=3 {
+        fill(&storage, index, 5, "own");
+        storage.flush().unwrap();
+    }
+    drop(storage);
+    assert_eq!((rows(&open(&moved)).len(), rows(&open(&path)).len()), (5, 3));
+}
+
+#[test]
 fn rejects_locked_directory() {
     let dir = TempDir::new().unwrap();
     let _first = open(dir.path());

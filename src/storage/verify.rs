@@ -72,6 +72,7 @@ mod tests {
             change(&dir.path().join(name)).unwrap();
             let error = open().err().unwrap();
             assert_eq!(error.is_corruption(), expected, "{error}");
+            assert!(!error.to_string().contains("/proc/"), "{error}");
         }
         check("CURRENT", |file| fs::write(file, b"\xff"), true);
         check("CURRENT", |file| fs::write(file, ""), true);

@@ -1,21 +1,34 @@
 //! `orrery certs`: generates a client CA, a peer CA, and certificates for members and clients.
 
+#[cfg(test)]
+mod tests;
+
 use std::{
     ffi::OsString,
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     process::ExitCode,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context, anyhow, ensure};
+use chrono::{DateTime, NaiveDate, Utc};
 use clap::Parser;
 
 use base::small_file;
 use base::tls::{
-    CLIENT_CA_FILE, CaSet, CertPair, PEER_CA_FILE, Usage, covers_hosts, have_common_ca, x509,
+    CLIENT_CA_FILE, CaSet, CertPair, CertificateAuthority, PEER_CA_FILE, Usage, covers_hosts, x509,
 };
 use base::tool::{Invocation, parse};
+
+const DEFAULT_YEARS: u32 = 10;
+const YEARS_MAX: u32 = 100;
+
+/// `--renew` needs CAs that are valid for this long. `orrery status` warns of a shorter time.
+const RENEWAL_MIN: Duration = Duration::from_hours(21 * 24);
+
+const REPLACE_CA_PAGE: &str = "docs/operate/change-tls.md#replace-a-ca";
 
 /// Generate CAs and TLS certificates for members and clients.
 ///
@@ -29,14 +42,16 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "DIR", visible_alias = "dir")]
     out: PathBuf,
 
-    /// Host names and IP addresses of the members, used as SANs.
+    /// Host names and IP addresses of the members, used as SANs. A reissued certificate also keeps
+    /// its current ones.
     #[arg(long = "host", value_name = "NAME", num_args = 1.., value_delimiter = ',')]
     #[arg(required_unless_present = "renew")]
     hosts: Vec<String>,
 
-    /// Validity of the certificates, in years.
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
-    years: u32,
+    /// Validity of the certificates, in years. They expire with their CA at the latest [default:
+    /// that of the existing ones, or 10].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(YEARS_MAX)))]
+    years: Option<u32>,
 
     /// If the existing ca.crt also signs peer certificates, create a separate peer CA and reissue
     /// the peer certificate.
@@ -49,8 +64,74 @@ pub(super) struct Arguments {
     renew: bool,
 }
 
+/// One of the three certificates.
+struct Leaf<'a> {
+    name: &'static str,
+    usage: Usage,
+    ca: &'a CertificateAuthority,
+    path: PathBuf,
+}
+
 const SHARED_CA: &str = "warning: one CA signs for peers and clients, so a client's certificate \
-                         can join the cluster as a voter; see --separate-peer-ca";
+                         can act as a member; see --separate-peer-ca";
+
+impl Leaf<'_> {
+    /// Returns the common name and the hosts of the existing certificate.
+    fn names(&self) -> Option<(String, Vec<String>)> {
+        x509::names(&small_file::read_pem(&self.path).ok()?)
+    }
+
+    /// Returns whether the certificate is to be issued. Fails if the members might reject the new
+    /// one, because it would have another CA or common name, or if it would soon expire.
+    fn is_needed(&self, args: &Arguments, cas: &CaSet) -> anyhow::Result<bool> {
+        let Leaf { name, ca, path, .. } = self;
+        // The user has added their own peer CA, but the peer certificate is still from the client
+        // CA.
+        let is_moving = *name == "peer" && !cas.is_shared() && signed_by_client_ca(&args.out, name);
+        let changes_ca = !args.renew && (ca.is_new() || is_moving);
+        let hosts = if self.usage == Usage::Client { &[] } else { args.hosts.as_slice() };
+        let is_current = path.with_extension("key").exists() && covers_hosts(path, hosts);
+        if is_current && !args.renew && !changes_ca && !ca.has_wrong_issuer(path) {
+            return Ok(false);
+        }
+        let common_name = self.names().map(|(common_name, _)| common_name);
+        if args.renew {
+            ensure!(path.exists(), "--renew needs {}", path.display());
+            let is_own = common_name.as_deref() == Some(name);
+            ensure!(is_own, "{name}.crt is not from this command; renew it at its issuer");
+        }
+        ensure!(
+            changes_ca || common_name.is_none() || ca.has_issued(path),
+            "{name}.crt is from another CA; reissue it there, remove it, or finish {REPLACE_CA_PAGE}"
+        );
+        ensure!(
+            ca.is_valid(),
+            "the CA of {name}.crt has expired or is not yet valid; follow {REPLACE_CA_PAGE}"
+        );
+        ensure!(
+            !args.renew || ca.expiry() > SystemTime::now() + RENEWAL_MIN,
+            "the CA of {name}.crt expires on {}, and so would a renewed certificate; follow \
+             {REPLACE_CA_PAGE}",
+            date(ca.expiry())
+        );
+        Ok(true)
+    }
+
+    /// Issues the certificate for its current hosts and `added`.
+    fn issue(&self, out: &Path, added: &[String]) -> anyhow::Result<()> {
+        let Leaf { name, usage, ca, .. } = *self;
+        let mut hosts = [self.names().unwrap_or_default().1, added.to_vec()].concat();
+        hosts.sort();
+        hosts.dedup();
+        // Clients are identified by common name, so they need no SANs.
+        ca.issue(out, name, if usage == Usage::Client { &[] } else { &hosts }, usage)?;
+        if ca.shortens_certificates() {
+            let end = date(ca.expiry());
+            eprintln!("warning: {name}.crt expires with its CA on {end}; see {REPLACE_CA_PAGE}");
+        }
+        Ok(())
+    }
+}
 
 /// Runs the command. `args` must start with `certs`.
 pub(crate) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
@@ -62,81 +143,44 @@ pub(crate) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     Ok(base::tool::print(&format!("{issued} certificates issued in {}\n", args.out.display())))
 }
 
-/// Issues the missing or outdated certificates and returns their number, excluding CAs.
+/// Issues the missing or outdated certificates and returns their number, excluding CAs. Checks all
+/// of them first, because running members load each new file at once.
 fn generate(args: &Arguments) -> anyhow::Result<usize> {
-    let out = &args.out;
-    let all_hosts = if args.renew { hosts_to_renew(args)? } else { args.hosts.clone() };
-    let created = DirBuilder::new().recursive(true).mode(0o755).create(out);
-    created.with_context(|| format!("--out {}", out.display()))?;
-    let cas = match args.renew {
-        true => cas_to_renew_with(args)?,
-        false => CaSet::open_or_create(out, args.years, args.separate_peer_ca)?,
-    };
+    let (out, cas) = (&args.out, open_cas(args)?);
     if cas.is_shared() {
         eprintln!("{SHARED_CA}");
     }
-    let mut issued = 0;
+    let mut needed = Vec::new();
     for (name, usage, ca) in [
         ("server", Usage::Both, cas.clients()),
         ("peer", Usage::Both, cas.peers()),
         ("etcdclient", Usage::Client, cas.clients()),
     ] {
-        // Clients are identified by common name, so they need no SANs.
-        let hosts = if usage == Usage::Client { &[] } else { all_hosts.as_slice() };
-        let bad_issuer = ca.has_wrong_issuer(&out.join(format!("{name}.crt")));
-        // The user has added their own peer CA, but the peer certificate is still from the client
-        // CA.
-        let wrong_ca = name == "peer" && !cas.is_shared() && signed_by_client_ca(out, name);
-        if args.renew || ca.is_new() || bad_issuer || wrong_ca || !is_current(out, name, hosts) {
-            ca.issue(out, name, hosts, usage)?;
-            issued += 1;
+        let leaf = Leaf { name, usage, ca, path: out.join(format!("{name}.crt")) };
+        if leaf.is_needed(args, &cas)? {
+            needed.push(leaf);
         }
     }
-    Ok(issued)
+    needed.iter().try_for_each(|leaf| leaf.issue(out, &args.hosts))?;
+    Ok(needed.len())
 }
 
-/// Returns the hosts of the existing certificates and of `--host`. Fails if the members might
-/// reject the renewed certificates, because these would have another CA or common name.
-fn hosts_to_renew(args: &Arguments) -> anyhow::Result<Vec<String>> {
-    let read = |name: &str| {
-        let path = args.out.join(name);
-        small_file::read_pem(&path).with_context(|| format!("--renew needs {}", path.display()))
+/// Opens the CAs, and creates missing ones unless the certificates are to be renewed.
+fn open_cas(args: &Arguments) -> anyhow::Result<CaSet> {
+    let (out, years) = (&args.out, args.years.unwrap_or(DEFAULT_YEARS));
+    let cas = if args.renew {
+        for path in ["ca.key", "ca.crt"].map(|name| out.join(name)) {
+            small_file::read_pem(&path)
+                .with_context(|| format!("--renew needs {}", path.display()))?;
+        }
+        CaSet::open(out, years)?
+    } else {
+        let created = DirBuilder::new().recursive(true).mode(0o755).create(out);
+        created.with_context(|| format!("--out {}", out.display()))?;
+        CaSet::open_or_create(out, years, args.separate_peer_ca)?
     };
-    read("ca.key")?;
-    read("ca.crt")?;
-    // With both files, `ca.crt` has two CAs, and the second one signs for the peers.
-    let [client_ca, peer_ca] = [CLIENT_CA_FILE, PEER_CA_FILE].map(|name| args.out.join(name));
-    if peer_ca.exists() && client_ca.exists() && !have_common_ca(&client_ca, &peer_ca) {
-        read("peer-ca.key")?;
-    }
-    let mut hosts = args.hosts.clone();
-    for name in ["server", "peer", "etcdclient"] {
-        let names = x509::names(&read(&format!("{name}.crt"))?);
-        let own = names.filter(|(common_name, _)| common_name == name);
-        let context = || format!("{name}.crt is not from this command; renew it at its issuer");
-        hosts.extend(own.with_context(context)?.1);
-    }
-    hosts.sort();
-    hosts.dedup();
-    Ok(hosts)
-}
-
-/// Opens the CAs. Fails if one has expired, or is being replaced.
-fn cas_to_renew_with(args: &Arguments) -> anyhow::Result<CaSet> {
-    const PAGE: &str = "docs/operate/change-tls.md#replace-a-ca";
-    let cas = CaSet::open(&args.out, args.years)?;
-    for (name, ca) in [
-        ("server.crt", cas.clients()),
-        ("peer.crt", cas.peers()),
-        ("etcdclient.crt", cas.clients()),
-    ] {
-        ensure!(
-            ca.has_issued(&args.out.join(name)),
-            "{name} is from another CA; renew it there, or finish {PAGE}"
-        );
-        ensure!(ca.is_valid(), "the CA of {name} has expired or is not yet valid; follow {PAGE}");
-    }
-    Ok(cas)
+    let current = cas.clients().issued_years(&out.join("server.crt"));
+    Ok(cas.issuing_for(args.years.or(current).unwrap_or(years).min(YEARS_MAX)))
 }
 
 fn signed_by_client_ca(out: &Path, name: &str) -> bool {
@@ -146,167 +190,6 @@ fn signed_by_client_ca(out: &Path, name: &str) -> bool {
     signed_by(CLIENT_CA_FILE) && !signed_by(PEER_CA_FILE)
 }
 
-fn is_current(out: &Path, name: &str, hosts: &[String]) -> bool {
-    let file = |extension: &str| out.join(format!("{name}.{extension}"));
-    file("key").exists() && covers_hosts(&file("crt"), hosts)
-}
-
-#[cfg(test)]
-mod tests {
-    use tempfile::TempDir;
-
-    use super::*;
-    use base::tls::{
-        AllowList, CertificateAuthority, FlagNames, Protocol, ServerTls, TlsInfo, Trust,
-    };
-
-    fn arguments(out: &Path, hosts: &[&str]) -> Arguments {
-        let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-        Arguments { out: out.to_owned(), hosts, years: 1, separate_peer_ca: false, renew: false }
-    }
-
-    #[test]
-    fn reissues_only_when_needed() {
-        let dir = TempDir::new().unwrap();
-        let out = dir.path().join("certs");
-        let read = |name: &str| std::fs::read_to_string(out.join(name)).unwrap();
-        assert_eq!(generate(&arguments(&out, &["m1", "127.0.0.1"])).unwrap(), 3);
-        let (ca, client) = (read("ca.crt"), read("etcdclient.crt"));
-        assert_eq!(generate(&arguments(&out, &["127.0.0.1"])).unwrap(), 0);
-        assert_eq!(generate(&arguments(&out, &["m1", "m4"])).unwrap(), 2);
-        assert_eq!((read("ca.crt"), read("etcdclient.crt")), (ca, client));
-        std::fs::remove_file(out.join("etcdclient.key")).unwrap();
-        assert_eq!(generate(&arguments(&out, &["m1"])).unwrap(), 1);
-        assert_eq!(generate(&arguments(&out, &["*.m.local"])).unwrap(), 2);
-        assert_eq!(generate(&arguments(&out, &["*.m.local"])).unwrap(), 0);
-        std::fs::remove_file(out.join("ca.crt")).unwrap();
-        std::fs::remove_file(out.join("ca.key")).unwrap();
-        assert_eq!(generate(&arguments(&out, &["*.m.local"])).unwrap(), 2);
-    }
-
-    #[test]
-    fn renewal_keeps_the_hosts_and_needs_the_cas() {
-        let dir = TempDir::new().unwrap();
-        let (out, hosts) = (dir.path(), ["*.m.local", "127.0.0.1", "::1"]);
-        let renew = Arguments { renew: true, ..arguments(out, &[]) };
-        assert!(generate(&renew).is_err());
-        generate(&arguments(out, &hosts)).unwrap();
-        assert_eq!(generate(&renew).unwrap(), 3);
-        assert_eq!(generate(&arguments(out, &hosts)).unwrap(), 0);
-        assert_eq!(trusted(out), ["server peer etcdclient", "server etcdclient", "peer"]);
-        std::fs::remove_file(out.join("peer-ca.key")).unwrap();
-        assert!(generate(&renew).unwrap_err().to_string().ends_with("peer-ca.key"));
-    }
-
-    #[test]
-    fn renewal_keeps_trust_issuer_and_access_while_a_ca_is_replaced() {
-        use std::{fs, os::unix::fs::PermissionsExt};
-
-        let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
-        let [old, new] = dirs.each_ref().map(TempDir::path);
-        for dir in [old, new] {
-            generate(&arguments(dir, &["m1"])).unwrap();
-        }
-        for name in ["ca.crt", CLIENT_CA_FILE, PEER_CA_FILE] {
-            let both = [old, new].map(|dir| fs::read(dir.join(name)).unwrap()).concat();
-            fs::write(old.join(name), both).unwrap();
-        }
-        fs::set_permissions(old.join("peer.key"), fs::Permissions::from_mode(0o640)).unwrap();
-        let renew = Arguments { renew: true, ..arguments(old, &[]) };
-        for args in [&renew, &arguments(old, &["m1"])] {
-            generate(args).unwrap();
-            assert_eq!(trusted(old), ["server peer etcdclient", "server etcdclient", "peer"]);
-        }
-        assert_eq!(old.join("peer.key").metadata().unwrap().permissions().mode() & 0o777, 0o640);
-        fs::copy(new.join("peer.crt"), old.join("peer.crt")).unwrap();
-        assert!(generate(&renew).unwrap_err().to_string().starts_with("peer.crt is from another"));
-    }
-
-    /// Returns the certificates that each of `ca.crt`, `client-ca.crt` and `peer-ca.crt` verifies.
-    fn trusted(out: &Path) -> [String; 3] {
-        ["ca.crt", CLIENT_CA_FILE, PEER_CA_FILE].map(|ca| {
-            let is_trusted = |name: &&str| {
-                let [cert, key] = ["crt", "key"].map(|ext| out.join(format!("{name}.{ext}")));
-                CertPair { cert, key }.verify(&out.join(ca), Usage::Client).is_ok()
-            };
-            let names = ["server", "peer", "etcdclient"].into_iter().filter(is_trusted);
-            names.collect::<Vec<_>>().join(" ")
-        })
-    }
-
-    #[test]
-    fn separates_peer_and_client_trust() {
-        let dir = TempDir::new().unwrap();
-        for _ in 0..2 {
-            generate(&arguments(dir.path(), &["m1"])).unwrap();
-            let expected = ["server peer etcdclient", "server etcdclient", "peer"];
-            assert_eq!(trusted(dir.path()), expected);
-        }
-    }
-
-    #[test]
-    fn existing_ca_signs_peers_until_separated() {
-        let dir = TempDir::new().unwrap();
-        let out = dir.path();
-        let ca = CertificateAuthority::open_or_create(out, 1).unwrap();
-        ca.issue(out, "peer", &["m1".to_owned()], Usage::Both).unwrap();
-        assert_eq!(generate(&arguments(out, &["m1"])).unwrap(), 2);
-        assert_eq!(trusted(out), ["server peer etcdclient"; 3]);
-
-        let separate = Arguments { separate_peer_ca: true, ..arguments(out, &["m1"]) };
-        assert_eq!([generate(&separate).unwrap(), generate(&separate).unwrap()], [1, 0]);
-        assert_eq!(trusted(out), ["server etcdclient", "server etcdclient", "peer"]);
-        assert_eq!(std::fs::read_to_string(out.join("ca.crt")).unwrap(), ca.certificate());
-    }
-
-    /// Earlier releases wrote a wrong issuer name when the user supplied the CA.
-    #[test]
-    fn reissues_certificates_with_wrong_issuer_name() {
-        let dir = TempDir::new().unwrap();
-        let out = dir.path();
-        generate(&arguments(out, &["m1"])).unwrap();
-        let key = std::fs::read_to_string(out.join("ca.key")).unwrap();
-        let key = rcgen::KeyPair::from_pem(&key).unwrap();
-        let issuer = rcgen::Issuer::new(rcgen::CertificateParams::default(), key);
-        let params = rcgen::CertificateParams::new(["m1".to_owned()]).unwrap();
-        let server = rcgen::KeyPair::generate().unwrap();
-        let misnamed = params.signed_by(&server, &issuer).unwrap();
-        std::fs::write(out.join("server.crt"), misnamed.pem()).unwrap();
-        assert_eq!(generate(&arguments(out, &["m1"])).unwrap(), 1);
-        // A certificate signed by another CA belongs to the user and is kept.
-        let foreign = params.self_signed(&server).unwrap();
-        std::fs::write(out.join("server.crt"), foreign.pem()).unwrap();
-        assert_eq!(generate(&arguments(out, &["m1"])).unwrap(), 0);
-    }
-
-    #[test]
-    fn server_certificate_loads() {
-        let dir = TempDir::new().unwrap();
-        let out = dir.path();
-        generate(&arguments(out, &["m1"])).unwrap();
-        let files = TlsInfo {
-            server: CertPair { cert: out.join("server.crt"), key: out.join("server.key") },
-            client: None,
-            trust: Trust::File(out.join("ca.crt")),
-            client_cert_auth: true,
-            crl: None,
-            allowed: AllowList::All,
-            name_source: base::tls::NameSource::CommonName,
-            check_address: false,
-            protocol: Protocol::default(),
-            flags: FlagNames::CLIENTS,
-        };
-        ServerTls::load(&files, &[]).unwrap();
-    }
-
-    #[test]
-    fn usage_errors_are_one_line() {
-        let run = |arguments: &[&str]| {
-            let error = run(arguments.iter().map(OsString::from).collect()).unwrap_err();
-            format!("{error:#}")
-        };
-        let expected = "certs: the following required arguments were not provided: --out <DIR>";
-        assert_eq!(run(&["certs", "--host", "m1"]), expected);
-        assert_eq!(run(&["certs", "--no"]), "certs: unknown flag: --no");
-    }
+fn date(time: SystemTime) -> NaiveDate {
+    DateTime::<Utc>::from(time).date_naive()
 }

@@ -21,12 +21,12 @@ pub(crate) use connect::{Endpoint, STRONG_CLIENT};
 pub(crate) use container::{Container, capture, engine};
 pub(crate) use instance::{Instance, kill, stop};
 pub(crate) use process::Process;
-pub(crate) use target::use_local_cluster;
+pub use target::use_local_cluster;
 
 use super::up::{
     change::Change,
     kubernetes::ControlPlane,
-    plan::{Plan, Role},
+    plan::{MemberSpec, Plan, Role},
     ports::Ports,
 };
 
@@ -42,6 +42,8 @@ pub(crate) const ENDPOINTS: &str = "endpoints.json";
 pub(crate) const ENVIRONMENT: &str = "env";
 pub(crate) const API_MODEL: &str = "apimodel.json";
 pub(crate) const MASTER_KEY: &str = "encryption.key";
+pub(crate) const BACKUP_KEY: &str = "backup.key";
+pub(crate) const BACKUP: &str = "backup";
 pub(crate) const DATA: &str = "data";
 pub(crate) const LOGS: &str = "log";
 pub(crate) const RUNNING: &str = "run";
@@ -84,6 +86,9 @@ pub(crate) struct State {
     /// Whether the members encrypt their data with [`MASTER_KEY`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_encrypted: bool,
+    /// Whether the members back up to [`BACKUP`], with [`BACKUP_KEY`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_backup: bool,
     /// The members' certificate numbers, if they differ from their indexes in the plan.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) certificates: Vec<usize>,
@@ -110,10 +115,16 @@ impl State {
             ports,
             is_contained: false,
             is_encrypted: false,
+            has_backup: false,
             certificates: Vec::new(),
             change: None,
             kubernetes: None,
         }
+    }
+
+    /// Returns whether `member` writes the backup when it leads. A witness has no data for it.
+    pub(crate) fn backs_up(&self, member: &MemberSpec) -> bool {
+        self.has_backup && member.role != Role::Witness
     }
 
     /// Returns the names of all processes, starting with the WAN.

@@ -1,6 +1,6 @@
 //! `orrery down`: stops the processes that `orrery up` started and removes its files.
 
-use std::{ffi::OsString, fs, io, path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsString, fs, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context, anyhow};
 use clap::Parser;
@@ -11,7 +11,10 @@ use super::{
     sla::journal::JOURNAL,
     up::{certificate_files, compose, kubernetes},
 };
-use base::tool::{Invocation, parse};
+use base::{
+    fs::ignore_not_found,
+    tool::{Invocation, parse},
+};
 
 /// Long enough for a member to transfer leadership and flush.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -92,15 +95,10 @@ pub(super) fn stop_all(output: &ClusterDir, state: &State) -> anyhow::Result<(us
 /// Removes the files that `up` creates, and the directory if it is then empty. Returns the
 /// remaining file names.
 pub(super) fn remove(output: &ClusterDir, state: &State) -> anyhow::Result<Vec<String>> {
-    let ignore_missing = |result: io::Result<()>, path: PathBuf| match result {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).with_context(|| path.display().to_string())
-        }
-        Ok(()) | Err(_) => Ok(()),
-    };
-    for name in [cluster_dir::DATA, cluster_dir::LOGS, cluster_dir::RUNNING, cluster_dir::IMAGE] {
+    let dirs = [cluster_dir::DATA, cluster_dir::LOGS, cluster_dir::RUNNING, cluster_dir::IMAGE];
+    for name in dirs.into_iter().chain(state.has_backup.then_some(cluster_dir::BACKUP)) {
         let path = output.path(name);
-        ignore_missing(fs::remove_dir_all(&path), path)?;
+        ignore_not_found(fs::remove_dir_all(&path)).with_context(|| path.display().to_string())?;
     }
     kubernetes::remove(output, state)?;
     let files = certificate_files(state);
@@ -116,10 +114,11 @@ pub(super) fn remove(output: &ClusterDir, state: &State) -> anyhow::Result<Vec<S
         cluster_dir::STATE,
         cluster_dir::LOCK,
     ];
-    let key = state.is_encrypted.then_some(cluster_dir::MASTER_KEY);
-    for name in files.iter().map(String::as_str).chain(key).chain(others) {
+    let master_key = state.is_encrypted.then_some(cluster_dir::MASTER_KEY);
+    let keys = master_key.into_iter().chain(state.has_backup.then_some(cluster_dir::BACKUP_KEY));
+    for name in files.iter().map(String::as_str).chain(keys).chain(others) {
         let path = output.path(name);
-        ignore_missing(fs::remove_file(&path), path)?;
+        ignore_not_found(fs::remove_file(&path)).with_context(|| path.display().to_string())?;
     }
     let rest: Vec<String> = fs::read_dir(output.dir())?
         .filter_map(Result::ok)

@@ -1,6 +1,10 @@
 //! Command-line tools. They use only the client API of members, and start members as ordinary
 //! processes.
 
+// Its `eprint!` and `eprintln!` escape control sequences.
+#[macro_use]
+extern crate base;
+
 mod certs;
 mod chaos;
 mod chart;
@@ -22,6 +26,8 @@ mod verify;
 mod wan;
 
 use std::{ffi::OsString, process::ExitCode};
+
+pub use cluster_dir::use_local_cluster;
 
 /// A tool's entry point. The arguments start with the tool's name.
 pub type Tool = fn(Vec<OsString>) -> anyhow::Result<ExitCode>;

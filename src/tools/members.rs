@@ -108,11 +108,16 @@ impl Arguments {
             }
         };
         let (deadline, mut removed) = (Instant::now() + self.timeout, Vec::new());
+        let mut new_format = None;
         loop {
             let failure = match self.call(&req).await {
                 Ok(resp) if !resp.refusal.is_empty() => return Err(failed(resp.refusal)),
                 Ok(resp) => {
                     removed.extend(resp.removing.iter().cloned());
+                    if resp.new_format != 0 && new_format.replace(resp.new_format).is_none() {
+                        let format = base::types::Format::from_wire(resp.new_format);
+                        eprintln!("Warning: {}.", format.notice());
+                    }
                     if resp.is_complete || req.dry_run {
                         return Ok(self.report(&req, removed, &resp));
                     }

@@ -127,7 +127,14 @@ async fn apply(
         }
         match client.set(BudgetsSet { budgets: Some(after), version, counted: None }).await {
             Err(status) if status.code() == Code::Aborted => {}
-            set => return Ok(set.map_err(to_failure)?.into_inner()),
+            set => {
+                let resp = set.map_err(to_failure)?.into_inner();
+                if resp.new_format != 0 {
+                    let format = base::types::Format::from_wire(resp.new_format);
+                    eprintln!("Warning: {}.", format.notice());
+                }
+                return Ok(resp);
+            }
         }
     }
     Err(failed("too many concurrent changes to the rate limits"))

@@ -3,6 +3,7 @@
 
 mod recover;
 mod show;
+mod verify;
 
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,7 @@ use base::{
 };
 use recover::ForceRecover;
 use show::Format;
+use verify::Placement;
 
 /// Manage regions, leader placement and regional failover.
 #[derive(Debug, Parser)]
@@ -192,11 +194,7 @@ impl Arguments {
         };
         runtime.block_on(connection.with_timeout(async {
             let channel = connection.dial_any().await?;
-            let user = match req.is_forced() {
-                Some(true) => TokenAuth::default(),
-                Some(false) | None => connection.interceptor(channel.clone()).await?,
-            };
-            req.send(RegionsClient::with_interceptor(channel, user), format).await
+            req.send(connection, channel, format).await
         }))
     }
 }
@@ -278,9 +276,22 @@ fn locations(pairs: &[String]) -> Result<Vec<Location>, Failure> {
 }
 
 impl Request {
-    async fn send(self, mut client: Client, format: Format) -> Result<String, Failure> {
+    async fn send(
+        self,
+        connection: &Connection,
+        channel: Channel,
+        format: Format,
+    ) -> Result<String, Failure> {
+        let log_in = async || -> Result<Client, Failure> {
+            let user = connection.interceptor(channel.clone()).await?;
+            Ok(RegionsClient::with_interceptor(channel.clone(), user))
+        };
+        let (forced, placement) = (self.is_forced(), Placement::promised_by(&self));
+        let mut client = match forced {
+            Some(true) => RegionsClient::with_interceptor(channel.clone(), TokenAuth::default()),
+            Some(false) | None => log_in().await?,
+        };
         let start = Instant::now();
-        let forced = self.is_forced();
         let resp = match self {
             Request::List => {
                 let resp = client.show(RegionsShowRequest {}).await.map_err(to_failure)?;
@@ -299,6 +310,12 @@ impl Request {
         };
         let resp = resp.map_err(|status| with_hint(status, forced))?;
         let policy = resp.into_inner().account.ok_or_else(|| failed("no region policy"))?;
+        if let Some(placement) = placement {
+            if forced == Some(true) {
+                client = log_in().await?;
+            }
+            placement.reach(&mut client, &policy).await?;
+        }
         format.policy(&policy, start.elapsed())
     }
 

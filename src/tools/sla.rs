@@ -9,6 +9,7 @@ mod member;
 mod page;
 pub(crate) mod probe;
 mod prober;
+mod read_mode;
 mod remote;
 mod run;
 mod runner;

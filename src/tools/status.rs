@@ -109,10 +109,12 @@ impl Arguments {
                 (Format::Json, Some(_)) => format!("{}\n", serde_json::json!(health)),
                 (Format::Table, None) => screen::render(&health, self.all),
                 (Format::Table, Some(_)) if stdout.is_terminal() => {
-                    CLEAR.to_owned() + &screen::render(&health, self.all)
+                    let _ = stdout.write_all(CLEAR.as_bytes());
+                    screen::render(&health, self.all)
                 }
                 (Format::Table, Some(_)) => screen::render(&health, self.all) + "\n",
             };
+            let text = tool::terminal::escape(&text);
             let is_open = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_ok();
             match self.watch.filter(|_| is_open) {
                 Some(interval) => std::thread::sleep(interval),

@@ -7,7 +7,6 @@ pub(crate) mod bootstrap;
 mod certificates;
 pub(crate) mod change;
 pub(crate) mod compose;
-mod encryption;
 mod files;
 pub(crate) mod kubernetes;
 pub(crate) mod launch;
@@ -16,6 +15,7 @@ mod members;
 mod model;
 pub(crate) mod plan;
 pub(crate) mod ports;
+mod protections;
 
 use std::{
     ffi::OsString,
@@ -102,6 +102,10 @@ pub(super) struct Arguments {
     #[arg(long)]
     encrypt: bool,
 
+    /// Back up continuously to the cluster's directory, with a key in it. It stays on.
+    #[arg(long)]
+    backup: bool,
+
     /// Also start a Kubernetes control plane on the cluster, with nodes simulated by kwok.
     #[arg(long, conflicts_with = "compose")]
     kubernetes: bool,
@@ -165,6 +169,19 @@ impl Arguments {
         sources.into_iter().filter_map(read).collect()
     }
 
+    /// Switches on the protections that the flags ask for and `state` lacks.
+    fn with_protections(&self, output: &ClusterDir, mut state: State) -> anyhow::Result<State> {
+        if self.encrypt && !state.is_encrypted {
+            protections::check_can_enable("--encrypt", output, &state)?;
+            state.is_encrypted = true;
+        }
+        if self.backup && !state.has_backup {
+            protections::check_can_enable("--backup", output, &state)?;
+            state.has_backup = true;
+        }
+        Ok(state)
+    }
+
     /// Returns true if no flag specifies the cluster, so any existing cluster matches.
     fn is_unspecified(&self) -> bool {
         let names = [&self.location, &self.dns_prefix, &self.witness];
@@ -220,11 +237,7 @@ fn up(args: &Arguments, output: &ClusterDir, log: &Log) -> anyhow::Result<State>
         compose::check()?;
     }
     let evicted = members::evicted(output, &existing);
-    if args.encrypt && !existing.is_encrypted {
-        encryption::check_can_enable(output, &existing)?;
-    }
-    let mut state =
-        State { is_encrypted: args.encrypt || existing.is_encrypted, ..existing.clone() };
+    let mut state = args.with_protections(output, existing.clone())?;
     state.joining.extend(evicted.iter().filter(|name| !existing.is_joining(name)).cloned());
     let next = match args.is_unspecified() {
         true => None,
@@ -241,7 +254,7 @@ fn up(args: &Arguments, output: &ClusterDir, log: &Log) -> anyhow::Result<State>
     let _lock = output.lock()?;
     ensure!(output.state()?.as_ref() == Some(&existing), "{}", concurrent_run_error(output));
     certificates::generate(output.dir(), &state)?;
-    encryption::create_key(output, &state)?;
+    protections::prepare(output, &state)?;
     files::write(output, &state, None)?;
     for name in evicted {
         if let Some(path) = members::quarantine(output, &state, &name)? {
@@ -273,11 +286,8 @@ fn create(
         compose::check()?;
     }
     let ports = Ports::choose(&plan, args.port)?;
-    let (is_contained, is_encrypted) = (args.compose, args.encrypt);
-    let state = State { is_contained, is_encrypted, ..State::new(deployment, plan, ports) };
-    if is_encrypted {
-        encryption::check_can_enable(output, &state)?;
-    }
+    let state = State { is_contained: args.compose, ..State::new(deployment, plan, ports) };
+    let state = args.with_protections(output, state)?;
     let existed = output.dir().exists();
     fs::create_dir_all(output.dir()).with_context(|| output.dir().display().to_string())?;
     let _lock = output.lock()?;
@@ -285,7 +295,7 @@ fn create(
     // Write the state file first, so that `up` and `down` recognize an interrupted run.
     let written = files::write(output, &state, Some(model))
         .and_then(|()| certificates::generate(output.dir(), &state))
-        .and_then(|()| encryption::create_key(output, &state));
+        .and_then(|()| protections::prepare(output, &state));
     let result = written.and_then(|()| bring_up(output, state.clone(), None, log));
     if result.is_err() {
         // Clean up after a cluster that never came up.
@@ -367,7 +377,7 @@ async fn start(
 }
 
 fn next_steps(output: &Path, state: &State) -> String {
-    let dir = output.display();
+    let dir = base::types::shell::quote(output);
     let regions = state.plan.serving_regions();
     let rows = regions.iter().flat_map(|region| {
         let priority = state.plan.failover_priority(region).map(|n| n.to_string());

@@ -129,7 +129,7 @@ async fn verify(output: &ClusterDir, state: &State) -> Report {
 /// CA is passed as an environment variable so that the command also works after sourcing
 /// `_output/env`: etcdctl rejects a variable combined with its flag.
 fn etcdctl(output: &std::path::Path, state: &State) -> String {
-    let dir = output.display();
+    let dir = base::types::shell::quote(output);
     let first = state.plan.serving_regions().into_iter().next().unwrap_or_default();
     let endpoints = state.endpoints(&first);
     let url = endpoints.first().map(|endpoint| endpoint.url.as_str()).unwrap_or_default();

@@ -45,7 +45,8 @@ func TestDrillReadsAnotherReleasesBackup(t *testing.T) {
 	w := r.startWriter(r.credentials("client"))
 	w.awaitWrite()
 	run(t, "", "helm", "install", "drill", os.Getenv("CHART"), "--namespace", r.namespace, "--wait", fmt.Sprintf(
-		"--set=replicas=1,restore=%d,restoreFrom.existingClaim=backup,restoreFrom.keySecret=%s-backup-key", w.awaitBackup(), name))
+		"--set=replicas=1,encryption.enabled=true,restore=%d,restoreFrom.existingClaim=backup,restoreFrom.keySecret=%s-backup-key",
+		w.awaitBackup(), name))
 	if value := r.kubectl("exec", "drill-orrery-0", "--", "etcdctl", "get", "greeting"); value != "greeting\nhello\n" {
 		t.Fatalf("the drill has %q", value)
 	}

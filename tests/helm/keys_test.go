@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"orrery.invalid/tests/members"
 )
 
 // expectRejection runs a Helm command, which must fail with the cause and leave the StatefulSet alone.
@@ -53,7 +55,7 @@ func TestReleasedChartIsUpgradedAndRollbackKeepsARotatedKey(t *testing.T) {
 	// The CA of the released chart has an RSA key.
 	r.kubectl("delete", "secret", name+"-client")
 	r.deploy("--wait", "--set="+production)
-	key := rand.Text()
+	key := members.NewSecret()
 	r.setMasterKeys(key + "\n" + string(r.secrets()[name+"-encryption-key"]["key"]))
 	r.setMasterKeys(key)
 	w.keepsKeys("roll back after a key rotation", func() { r.helm("rollback", "--wait") })
@@ -62,7 +64,7 @@ func TestReleasedChartIsUpgradedAndRollbackKeepsARotatedKey(t *testing.T) {
 func TestChangesThatLockMembersOutAreRejected(t *testing.T) {
 	const values = "--set=replicas=1," + production
 	r, chart := newProduction(t, "rejected"), os.Getenv("CHART")
-	r.apply(`{apiVersion: v1, kind: Secret, metadata: {name: other}, stringData: {key: %s}}`, rand.Text())
+	r.apply(`{apiVersion: v1, kind: Secret, metadata: {name: other}, stringData: {key: "%s"}}`, members.NewSecret())
 	r.scale(1)
 	r.deploy("--wait", values)
 	w, before := r.startWriter(r.credentials("client")), r.secrets()
@@ -112,6 +114,7 @@ func TestHelm3ReturnsToTheReleasedChart(t *testing.T) {
 	version := r.kubectl("get", "secret", key, "--output=jsonpath={.metadata.resourceVersion}")
 	r.expectSecrets(secrets{key + "-copy-" + version: before[key]})
 	r.deploy("--wait", values, "--set=setup.podLabels.team=storage,setup.podAnnotations.inject=disabled")
-	r.helm("upgrade", os.Getenv("RELEASED_CHART"), "--wait", values)
+	// The released image refuses the converted data directory.
+	r.helm("upgrade", os.Getenv("RELEASED_CHART"), "--wait", values, "--set=image.tag=next")
 	r.expectSecrets(before)
 }

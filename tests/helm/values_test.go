@@ -3,6 +3,7 @@ package helm
 import (
 	"fmt"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -27,6 +28,53 @@ func TestInvalidValuesAreRejected(t *testing.T) {
 		if _, err := render("--set=" + values); err == nil || !strings.Contains(strings.SplitN(err.Error(), "\n", 2)[1], cause) {
 			t.Errorf("%s: expected an error about %q, got %v", values, cause, err)
 		}
+	}
+}
+
+// Helm deletes the default of a key that a values file leaves empty.
+func TestEmptyValueIsRejectedOrRendersTheDefault(t *testing.T) {
+	text, err := os.ReadFile(os.Getenv("CHART") + "/values.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	const features = "--set=monitoring.enabled=true,backup.url=s3://b,encryption.enabled=true,audit.enabled=true,zones.region=r"
+	for _, flags := range [][]string{nil, {features}} {
+		expected, err := render(flags...)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var parent string
+		for _, match := range regexp.MustCompile(`(?m)^(  )?(\w+):`).FindAllStringSubmatch(string(text), -1) {
+			key, path := match[2], parent+"."+match[2]
+			if match[1] == "" {
+				parent, path = key, key
+			}
+			// Null is how fields of Kubernetes' own types are removed.
+			isPassedOn := path != parent && (parent == "resources" || parent == "podSecurityContext")
+			if isPassedOn || flags != nil && strings.Contains(features, path) {
+				continue
+			}
+			manifests, err := render(append(flags, "--set="+path+"=null")...)
+			if err != nil && !regexp.MustCompile(`schema(?s:.*)`+key).MatchString(err.Error()) || err == nil && manifests != expected {
+				t.Errorf("%s is neither rejected by the schema nor ignored: %v", path, err)
+			}
+		}
+	}
+}
+
+func TestTextStaysText(t *testing.T) {
+	values := "fullnameOverride=true,tls.serverSecret=12345,tls.peerSecret=null,tls.clientSecret=no,auth.rootPasswordSecret=12345," +
+		"encryption.keySecret=12345,backup.keySecret=12345,backup.otherKeySecrets={true},backup.credentialsSecret=12345," +
+		"backup.existingClaim=12345,restoreFrom.existingClaim=true,restoreFrom.keySecret=no,persistence.storageClass=12345," +
+		"tls.source=cert-manager,audit.reads={$(A)$$}"
+	manifests := run(t, "", "helm", "template", "12345", os.Getenv("CHART"), "--namespace=12345", "--set-string="+values,
+		"--set=encryption.enabled=true,audit.enabled=true,monitoring.enabled=true,monitoring.dashboard=true")
+	unquoted := regexp.MustCompile(`(?i)(name|namespace|instance|cluster)"?: ?(12345|true|null|no)([,}]|\n)`)
+	if found := unquoted.FindAllString(manifests, -1); found != nil {
+		t.Errorf("these names are not strings: %q", found)
+	}
+	if !strings.Contains(manifests, "--reads=$$(A)$$$$") {
+		t.Error("Kubernetes would expand the audited prefix")
 	}
 }
 

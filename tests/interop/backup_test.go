@@ -204,5 +204,5 @@ func TestADirectoryThatMembersDoNotShareIsNamed(t *testing.T) {
 	eventually(t, patience, "it is named", func() bool {
 		return strings.Contains(fmt.Sprint(c.Tool().BackupStatus().Troubles), "all members must share it")
 	})
-	contains(t, refusal(c.Tool().Do("upgrade", "check")), "Blockers:\n  backup: m", "Restart the members with it, one at a time")
+	contains(t, refusal(c.Tool().Do("upgrade", "check")), "Blockers:\n  backup: m", "Restart no member")
 }

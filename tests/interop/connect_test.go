@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -174,6 +175,49 @@ func TestWhatIsWrongWithAConnectionIsSaidAtOnce(t *testing.T) {
 	w.refuses("has data of its own", "connect", sourceAt(address), "--standby")
 }
 
+func TestAStandbyIsNotMoreOpenThanItsSource(t *testing.T) {
+	t.Parallel()
+	if etcdMinor() < 5 {
+		t.Skip("etcd 3.4 cannot be given users")
+	}
+	authority := newAuthority(t)
+	client := must(authority.Issue("client"))
+	old := must(authority.StartCluster(etcd(t), filepath.Join(t.TempDir(), "old"), 1, client))
+	t.Cleanup(old.End)
+	source := []string{sourceAt(old.Endpoints()...), "--source-cacert=" + authority.Bundle(),
+		"--source-cert=" + client.Certificate, "--source-key=" + client.Key}
+	const reason = "this member accepts clients without one"
+	startWatcher(t, 1).refuses(reason, append([]string{"connect", "--standby"}, source...)...)
+
+	// The users of the source protect the standby, for as long as the source has them.
+	atSource := func(arguments ...string) {
+		etcdctl(t, old.Endpoints(), "", append(arguments, "--cacert="+authority.Bundle(),
+			"--cert="+client.Certificate, "--key="+client.Key)...)
+	}
+	atSource("put", "secret", "value")
+	monitor := startWatcher(t, 1)
+	monitor.order(append([]string{"connect"}, source...)...)
+	shown := monitor.until("monitored", func(r members.Report) bool { return r.Revision > 1 })
+	expect(t, "keys that are named", len(shown.Kinds)+len(shown.HottestKeys), 0)
+	contains(t, fmt.Sprint(shown.Warnings), "keys are not shown")
+
+	atSource("user", "add", "root:password")
+	atSource("auth", "enable")
+	w := startWatcher(t, 1)
+	// The answer may come when the users of the source are in force here.
+	t.Log(w.Run(append([]string{"connect", "--name=old", "--standby", "--source-user=root:password"}, source...)...))
+	w.Flags = append(w.Flags, "--user=root:password")
+	w.until("a standby", hasState("Standby"))
+	atSource("auth", "disable", "--user=root:password")
+	for _, call := range [][]string{{"get", "secret"}, {"get", "secret", "--consistency=s"}, {"put", "k", "v"}, {"lease", "list"}} {
+		eventually(t, patience, "a refusal of "+call[0], func() bool {
+			output, err := printed(command(t, w.Endpoints(), "", call...))
+			return err != nil && strings.Contains(output, reason)
+		})
+	}
+	w.refuses(reason, "delete", "-y", "--force")
+}
+
 func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.T) {
 	t.Parallel()
 	old, w := startSecure(t, etcd(t), steady), startWatcher(t, 1)
@@ -219,6 +263,11 @@ func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.
 	expect(t, "with a new one", renewed.ConnectivityStatus, "Connected")
 	expect(t, "hindrances", slices.Equal(renewed.Hindrances, nil), true)
 
+	if etcdMinor() < 5 {
+		// etcd 3.4 does not tell whether its users would protect a standby.
+		w.refuses("this member accepts clients without one", showing(good, root, through, known, "--standby")...)
+		return
+	}
 	// The answer may come when the users of the source are in force here.
 	t.Log(w.Run(showing(good, root, through, known, "--name=old", "--standby")...))
 	w.Flags = append(w.Flags, "--user=root:"+password("root"))

@@ -126,7 +126,7 @@ type keyList struct {
 
 func keysOf(m *members.Member) (list keyList) {
 	// The list is empty if there is no file.
-	text, _ := os.ReadFile(filepath.Join(m.Argument("--data-dir"), "keys.json"))
+	text, _ := os.ReadFile(filepath.Join(m.Argument("--data-dir"), "member/keys.json"))
 	_ = json.Unmarshal(text, &list)
 	return list
 }
@@ -177,7 +177,7 @@ func (r *killRun) killDuringTransfer(m *members.Member) {
 	}
 	check(r.t, client.Close())
 	check(r.t, m.Start())
-	r.killDuring(m, "snapshot transfer", planted, 100*time.Millisecond, func() bool { return matches(m, "state/state-*") > 1 })
+	r.killDuring(m, "snapshot transfer", planted, 100*time.Millisecond, func() bool { return matches(m, "member/state/state-*") > 1 })
 }
 
 func (r *killRun) killDuringExport(m *members.Member) {
@@ -189,5 +189,5 @@ func (r *killRun) killDuringExport(m *members.Member) {
 
 func (r *killRun) killDuringRestoreTest(*members.Member) {
 	m := r.Members[r.leader()]
-	r.killDuring(m, "restore test", planted, 10*time.Millisecond, func() bool { return matches(m, "snapshots/trial/*/state-*/*.sst") > 0 })
+	r.killDuring(m, "restore test", planted, 10*time.Millisecond, func() bool { return matches(m, "member/snapshots/trial/*/state-*/*.sst") > 0 })
 }

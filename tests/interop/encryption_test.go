@@ -2,7 +2,6 @@ package interop
 
 import (
 	"bytes"
-	"crypto/rand"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -122,7 +121,7 @@ func TestConversionAndRotationOfARunningCluster(t *testing.T) {
 
 	// A key file that lacks the current master key is not adopted. One that adds a key is.
 	old := must(os.ReadFile(e.keyFile))
-	check(t, os.WriteFile(e.keyFile, []byte(rand.Text()), 0o600))
+	check(t, os.WriteFile(e.keyFile, []byte(members.NewSecret()), 0o600))
 	e.expectStatus("master-key-unavailable", "m0 could not restart", before[0].Keys[0].MasterKey)
 	contains(t, page(t, c.Endpoints()[0]+"/metrics"), "orrery_encryption_master_key_unavailable 1")
 	check(t, os.WriteFile(e.keyFile, old, 0o600))
@@ -133,7 +132,7 @@ func TestConversionAndRotationOfARunningCluster(t *testing.T) {
 	check(t, os.WriteFile(e.keyFile, bytes.TrimSuffix(must(os.ReadFile(e.keyFile)), old), 0o600))
 
 	// A rotation rescues members whose master key is lost.
-	check(t, os.WriteFile(e.keyFile, []byte(rand.Text()), 0o600))
+	check(t, os.WriteFile(e.keyFile, []byte(members.NewSecret()), 0o600))
 	e.expectStatus("master-key-unavailable")
 	must(e.Encryption("rotate"))
 
@@ -149,7 +148,7 @@ func TestAWrongKeyIsNotCorruption(t *testing.T) {
 	check(t, e.StartHealing("--join-token-file="+must(members.WriteSecret(t.TempDir(), "token")), "--join-replace-interval=0s"))
 	e.plant("a")
 	status, m := e.settle("encrypted")[2], e.Members[2]
-	keys, right := filepath.Join(m.Argument("--data-dir"), "keys.json"), must(os.ReadFile(e.keyFile))
+	keys, right := filepath.Join(m.Argument("--data-dir"), "member/keys.json"), must(os.ReadFile(e.keyFile))
 	m.Kill()
 	list := must(os.ReadFile(keys))
 	for _, wrong := range []struct{ keyFile, list, cause string }{
@@ -179,7 +178,7 @@ func TestAWrongKeyIsNotCorruption(t *testing.T) {
 
 	// All members wait, and continue without a restart.
 	e.Stop()
-	check(t, os.WriteFile(e.keyFile, []byte(rand.Text()), 0o600))
+	check(t, os.WriteFile(e.keyFile, []byte(members.NewSecret()), 0o600))
 	for _, m := range e.Members {
 		check(t, m.Start())
 		logs(t, m, "lacks master key")
@@ -193,12 +192,12 @@ func TestAWrongKeyIsNotCorruption(t *testing.T) {
 
 	// Real corruption is still healed, and what is set aside stays encrypted.
 	m.Kill()
-	segments := must(filepath.Glob(filepath.Join(m.Argument("--data-dir"), "log/*.log")))
+	segments := must(filepath.Glob(filepath.Join(m.Argument("--data-dir"), "member/log/*.log")))
 	check(t, os.Truncate(segments[0], 520))
 	check(t, m.Start())
 	logs(t, m, "finished joining the cluster")
 	e.expectPlanted("a")
-	expect(t, "quarantined keys", matches(m, "damaged-*/keys.json"), 1)
+	expect(t, "quarantined keys", matches(m, "damaged-*/member/keys.json"), 1)
 	e.expectNone(m, planted)
 	expect(t, "directories with plaintext", len(e.wait()[2].PlaintextDirs), 0)
 }

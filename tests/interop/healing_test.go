@@ -50,7 +50,7 @@ func TestMembersWhoseDataIsLostOrDamagedComeBackByThemselves(t *testing.T) {
 		func(m *members.Member, _ string) { check(t, m.Spoil(false, 1)) },
 		func(m *members.Member, dir string) {
 			m.Kill()
-			check(t, os.WriteFile(filepath.Join(dir, "state/CURRENT"), []byte("rubbish"), 0o600))
+			check(t, os.WriteFile(filepath.Join(dir, "member/state/CURRENT"), []byte("rubbish"), 0o600))
 			check(t, m.Start())
 		},
 	} {
@@ -58,7 +58,7 @@ func TestMembersWhoseDataIsLostOrDamagedComeBackByThemselves(t *testing.T) {
 		client := newClient(t, m.URL())
 		id := must(client.Put(ctx, fmt.Sprint("k", round), members.Spoilable)).Header.MemberId
 		logged := func() bool {
-			return bytes.Contains(must(os.ReadFile(must(filepath.Glob(m.Argument("--data-dir") + "/log/*.log"))[0])), []byte(members.Spoilable))
+			return bytes.Contains(must(os.ReadFile(must(filepath.Glob(m.Argument("--data-dir") + "/member/log/*.log"))[0])), []byte(members.Spoilable))
 		}
 		eventually(t, patience, "it is on the disk", logged)
 		mishap(m, m.Argument("--data-dir"))
@@ -69,7 +69,7 @@ func TestMembersWhoseDataIsLostOrDamagedComeBackByThemselves(t *testing.T) {
 		expect(t, "voters", voters(t, client), "m0 m1 m2")
 		expect(t, "alarms", len(must(client.AlarmList(ctx)).Alarms), 0)
 	}
-	expect(t, "what is set aside", len(must(filepath.Glob(c.Members[2].Argument("--data-dir")+"/damaged-*/log/*.log"))), 1)
+	expect(t, "what is set aside", len(must(filepath.Glob(c.Members[2].Argument("--data-dir")+"/damaged-*/member/log/*.log"))), 1)
 }
 
 func TestAMemberThatFailsForWantOfItsDirectoryComesBack(t *testing.T) {
@@ -145,16 +145,27 @@ func TestWhoMayJoinAndWhosePlaceItTakes(t *testing.T) {
 	expect(t, "voters", voters(t, newClient(t, c.Members[0].URL())), "early heir m0 m1")
 }
 
-func TestAPeerCertificateIsEnoughToJoin(t *testing.T) {
+func TestAPeerCertificateJoinsOnlyWhereThatIsPermitted(t *testing.T) {
 	t.Parallel()
 	authority := must(members.NewAuthority(t.TempDir()))
 	c := must(authority.StartCluster(orrery(t), t.TempDir(), 3, must(authority.Issue("client"))))
 	t.Cleanup(c.End)
-	m := c.Members[0]
+	m, contacted := c.Members[0], c.Members[1]
 	m.Kill()
 	check(t, os.RemoveAll(m.Argument("--data-dir")))
 	m.Arguments = append(m.Arguments, c.JoinFlag())
 	check(t, m.Start())
+	logs(t, m, "rejects all joins")
+
+	restartWith := func(flag string) {
+		contacted.Kill()
+		contacted.Arguments = append(contacted.Arguments, flag)
+		check(t, contacted.Start())
+	}
+	// The authority signs for clients too.
+	restartWith(c.JoinFlag())
+	logs(t, m, "may pass as a peer's")
+	restartWith("--peer-cert-allowed-hostname=127.0.0.1")
 	logs(t, m, tookItsPlace)
 }
 

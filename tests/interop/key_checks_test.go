@@ -56,7 +56,7 @@ func TestAReplacedBackupKeyIsAFailureUntilItReturns(t *testing.T) {
 	works := func() bool { _, err := e.Do("backup", "status"); return err == nil }
 	eventually(t, patience, "the backup works", works)
 	key := must(os.ReadFile(file))
-	check(t, os.WriteFile(file, []byte(rand.Text()), 0o600))
+	check(t, os.WriteFile(file, []byte(members.NewSecret()), 0o600))
 	e.expectStatus("backup-failing", "no longer has the key in use")
 	e.restartWith()
 	eventually(t, patience, "the wrong key is reported", func() bool {

@@ -137,13 +137,15 @@ func TestRestoredClusterGrows(t *testing.T) {
 	expectSameStore(t, h, connectTo(t, fourth), connectTo(t, first.Members[0]))
 }
 
-// etcd would start with an empty store in a directory that Orrery has restored.
-func expectRestoreWarns(t *testing.T, byName, file string) {
+// etcd must not start with an empty store in a directory that Orrery has restored, nor change it.
+func expectEtcdRefusesRestored(t *testing.T, byName, file string) {
 	t.Helper()
-	output := run(t, byName, "snapshot", "restore", file, "--data-dir", filepath.Join(t.TempDir(), "restored"))
-	if !strings.Contains(output, "for etcd, use etcd's own etcdutl") {
-		t.Errorf("no warning in %q", output)
-	}
+	m := must(members.NewMember(etcd(t), t.TempDir(), "http", "restored"))
+	dir := m.Argument("--data-dir")
+	run(t, byName, "snapshot", "restore", file, "--data-dir", dir)
+	before := contents(t, dir)
+	refusesToStart(t, etcd(t), m, "not a directory", "--initial-cluster=restored="+m.PeerURL())
+	expect(t, "the restored files", contents(t, dir), before)
 }
 
 // Called by its name, ours answers as etcdutl does, on the same file.
@@ -151,7 +153,7 @@ func expectSameAnswers(t *testing.T, file string) {
 	t.Helper()
 	byName := filepath.Join(t.TempDir(), "etcdutl")
 	check(t, os.Symlink(orrery(t), byName))
-	expectRestoreWarns(t, byName, file)
+	expectEtcdRefusesRestored(t, byName, file)
 	saved, copied := must(os.ReadFile(file)), filepath.Join(t.TempDir(), "copy.db")
 	file = copied
 	for _, command := range [][]string{

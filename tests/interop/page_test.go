@@ -28,11 +28,11 @@ func TestThePageSaysWhetherAllIsWellToThoseWhoMayKnow(t *testing.T) {
 		t.Helper()
 		eventually(t, patience, words, func() bool { return strings.Contains(page(t, url), words) })
 	}
-	says("/registry/secrets/<td>1")
+	says("/registry/secrets/</span></td><td>1")
 	says("Cluster is healthy")
-	contains(t, page(t, url), "<b>leader</b>", "eastus", "Restorable", "/app/&lt;b&gt;</a><td>2", "Slow requests", "&nbsp;ms")
+	contains(t, page(t, url), "<b>leader</b>", "eastus", "Restorable", "/app/&lt;b&gt;</span></a></td><td>2", "Slow requests", "\u00a0ms")
 	contains(t, page(t, url+"/history?key=/app/%3Cb%3E"), ": version 2", "- one", "+ &lt;script&gt;two")
-	contains(t, page(t, url+"/keys?prefix=/app/"), ">&lt;b&gt;</a>")
+	contains(t, page(t, url+"/keys?prefix=/app/"), ">&lt;b&gt;</span></a>")
 	contains(t, page(t, url+"/keys?prefix=/app/%3Cb%3E"), "<div>&lt;script&gt;two</div>")
 	contains(t, page(t, url+"/keys?prefix=/registry/secrets/a/b"), "kind: Secret", "(hidden)")
 	expect(t, "a secret is shown", strings.Contains(page(t, url)+page(t, url+"/keys?prefix=/registry/secrets/a/b")+page(t, url+"/history?key=/registry/secrets/a/b"), "sesame"), false)
@@ -55,4 +55,31 @@ func TestThePageSaysWhetherAllIsWellToThoseWhoMayKnow(t *testing.T) {
 	b.Members[(leader+2)%3].Kill()
 	says("Not serving")
 	expect(t, "without the flag", page(t, startCluster(t, 1).Members[0].URL()+"/ui"), "404 page not found\n")
+}
+
+func TestAWitnessServesNoPage(t *testing.T) {
+	t.Parallel()
+	c := prepareCluster(t, orrery(t), "http", 3)
+	c.Members[2].Set("--role", "witness")
+	check(t, c.Start("--enable-ui"))
+	for _, path := range []string{"/ui", "/ui/keys", "/ui/history?key=a"} {
+		contains(t, page(t, c.Members[0].URL()+path), "<nav>")
+		expect(t, path, page(t, c.Members[2].URL()+path), "This member is a witness, which cannot check logins; ask another one.\n")
+	}
+}
+
+func TestCommandsEscapeControlSequences(t *testing.T) {
+	t.Parallel()
+	const sequence = "\x1b[2J\r\u009b\u202e"
+	tool := startCluster(t, 1).Tool()
+	must(tool.Do("rate-limit", "set", "--limit=/a"+sequence, "--max-keys=5"))
+	for what, output := range map[string]string{
+		"a table":  must(tool.Do("rate-limit", "show")),
+		"JSON":     must(tool.Do("rate-limit", "show", "-w", "json")),
+		"an error": refusal(tool.Do("undo", "--to=1", "--namespace="+sequence)),
+		"a usage":  refusal(tool.Do("--" + sequence)),
+	} {
+		contains(t, output, "[2J")
+		expect(t, what+" has a control character", strings.ContainsAny(output, "\x1b\r\u009b\u202e"), false)
+	}
 }

@@ -91,14 +91,14 @@ func TestThePastIsShownAndBroughtBackFromHistoryAndFromTheBackup(t *testing.T) {
 	contains(t, history, "Z: created\n", "+ metadata.labels.app: web\n", "creationTimestamp: 1970-01-01T00:01:00Z", "limits.memory: 1Gi\n",
 		"livenessProbe.tcpSocket.port: 80\n", ": version 2\n    - spec.containers[0].image: web:1\n    + spec.containers[0].image: web:2\n")
 	diff := must(tool.Do("diff", "--from="+then, "--namespace=shop"))
-	contains(t, diff, "created  /registry/pods/shop/new", "deleted  /registry/example.org/widgets/shop/w\n    - spec.size: 1", "changed  /registry/secrets/shop/db")
+	contains(t, diff, "created  /registry/pods/shop/new", "deleted  /registry/example.org/widgets/shop/w\n    - {\"spec\":{\"size\":1}}\n", "changed  /registry/secrets/shop/db")
 	hidden := must(tool.Do("history", "/registry/secrets/shop/db"))
-	contains(t, hidden, "data.password: (hidden)")
+	contains(t, hidden, "data.password: (hidden)", "+ data.password: (hidden, changed)")
 	expect(t, "a secret is shown", strings.Contains(diff+hidden, "sesame"), false)
 
 	undo := []string{"--namespace=shop", "--to=" + then}
 	before := b.shipped()
-	contains(t, refusal(tool.Do("undo", undo...)), "its lease has expired", "its volume pv-1 is gone", "--delete-new", "pass -y")
+	contains(t, refusal(tool.Do("undo", undo...)), "has expired, as Kubernetes intends", "its volume pv-1 is gone", "--delete-new", "pass -y")
 	expect(t, "the revision without consent", b.shipped(), before)
 	contains(t, must(tool.Do("undo", append(undo, "-y")...)), "Keys reverted: 156.")
 	isUndone()

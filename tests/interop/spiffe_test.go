@@ -186,7 +186,7 @@ func TestAllowedURIsMatchWholeSegments(t *testing.T) {
 func TestPeerURIDecidesWhoMayJoin(t *testing.T) {
 	t.Parallel()
 	s := prepareSPIFFE(t, 1)
-	check(t, s.Start())
+	check(t, s.StartHealing())
 	m := must(members.NewMember(orrery(t), t.TempDir(), "https", "new"))
 	s.configure(m, s.issue("new", x509.Certificate{}, shopID))
 	m.Arguments = append(m.Arguments, s.JoinFlag())

@@ -292,7 +292,7 @@ for n in $(seq 600); do [ -e ours.db ] || exit 0; sleep 0.1; done
 	eventually(t, patience, "the second attempt", func() bool { _, err := os.Stat(saved); return err == nil })
 	w.until("the state says so", hasState("Rebuilding"))
 	rebuild(t, old, w, saved)
-	expect(t, "snapshots that are left", len(must(filepath.Glob(w.Members[0].Argument("--data-dir")+"/snapshots/*.db"))), 0)
+	expect(t, "snapshots that are left", len(must(filepath.Glob(w.Members[0].Argument("--data-dir")+"/member/snapshots/*/*.db"))), 0)
 }
 
 func TestASourceThatIsOutOfStepIsTakenUpAgainOnceRestored(t *testing.T) {

@@ -6,8 +6,8 @@ set -euo pipefail
 ORRERY_BIN=$(realpath "$1") ETCD=$2/etcd
 cd "$(dirname "$0")"
 
-if ! command -v chromedriver >/dev/null && ! ../install-packages.sh chromium chromium-driver; then
-    echo 'SKIPPED web UI in a browser: Chromium and ChromeDriver are not installed'
+if ! { command -v chromedriver && command -v pk12util; } >/dev/null && ! ../install-packages.sh chromium chromium-driver libnss3-tools; then
+    echo 'SKIPPED web UI in a browser: Chromium, ChromeDriver and the NSS tools are not installed'
     exit 0
 fi
 CHROMEDRIVER=$(command -v chromedriver)

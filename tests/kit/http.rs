@@ -1,6 +1,6 @@
 //! A minimal HTTP/1.1 client for tests.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr};
 
 use tokio::{
     io::{
@@ -11,8 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Response timeout, generous enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::wait::DEADLINE;
 
 pub struct Request<'a> {
     pub method: &'a str,
@@ -39,8 +38,17 @@ impl Response {
 
 /// Sends a GET without extra headers and reads the whole response.
 pub async fn get(address: SocketAddr, path: &str) -> Response {
+    try_get(address, path).await.unwrap_or_else(|error| panic!("GET {path}: {error}"))
+}
+
+/// Like [`get`], for a member whose listener may be absent or replaced.
+///
+/// # Errors
+/// Fails if the connection is refused, or ends before the response.
+pub async fn try_get(address: SocketAddr, path: &str) -> io::Result<Response> {
     let request = Request { method: "GET", path, headers: Vec::new(), body: "", lines: usize::MAX };
-    send(address, &request).await
+    let socket = TcpStream::connect(address).await?;
+    timeout(DEADLINE, round_trip(socket, address, &request)).await?
 }
 
 pub async fn send(address: SocketAddr, request: &Request<'_>) -> Response {
@@ -53,15 +61,16 @@ pub async fn exchange(
     address: SocketAddr,
     request: &Request<'_>,
 ) -> Response {
-    let resp = timeout(TIMEOUT, round_trip(socket, address, request)).await;
-    resp.unwrap_or_else(|_| panic!("{} {} timed out", request.method, request.path))
+    let resp = timeout(DEADLINE, round_trip(socket, address, request)).await;
+    let resp = resp.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    resp.unwrap_or_else(|error| panic!("{} {}: {error}", request.method, request.path))
 }
 
 async fn round_trip(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     address: SocketAddr,
     request: &Request<'_>,
-) -> Response {
+) -> io::Result<Response> {
     let mut socket = BufReader::new(socket);
     let Request { method, path, body, .. } = request;
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n");
@@ -69,44 +78,44 @@ async fn round_trip(
         head += &format!("{name}: {value}\r\n");
     }
     head += &format!("Content-Length: {}\r\n\r\n{body}", body.len());
-    socket.write_all(head.as_bytes()).await.unwrap();
+    socket.write_all(head.as_bytes()).await?;
 
-    let status = read_line(&mut socket).await;
-    let status = status.split(' ').nth(1).unwrap_or_else(|| panic!("bad status line {status:?}"));
-    let status = status.parse().unwrap();
+    let status = read_line(&mut socket).await?;
+    let code = status.split(' ').nth(1).and_then(|code| code.parse().ok());
+    let status = code.ok_or_else(|| io::Error::other(format!("bad status line {status:?}")))?;
     let mut headers = Vec::new();
     loop {
-        let header = read_line(&mut socket).await;
+        let header = read_line(&mut socket).await?;
         let Some((name, value)) = header.split_once(':') else { break };
         headers.push((name.to_owned(), value.trim().to_owned()));
     }
     let mut resp = Response { status, headers, body: String::new() };
     if resp.header("transfer-encoding") == Some("chunked") {
-        resp.body = read_chunks(&mut socket, request.lines).await;
+        resp.body = read_chunks(&mut socket, request.lines).await?;
     } else if *method != "HEAD" {
-        socket.read_to_string(&mut resp.body).await.unwrap();
+        socket.read_to_string(&mut resp.body).await?;
     }
-    resp
+    Ok(resp)
 }
 
-async fn read_chunks(socket: &mut (impl AsyncBufRead + Unpin), lines: usize) -> String {
+async fn read_chunks(socket: &mut (impl AsyncBufRead + Unpin), lines: usize) -> io::Result<String> {
     let mut body = Vec::new();
     while body.iter().filter(|byte| **byte == b'\n').count() < lines {
-        let size = read_line(socket).await;
+        let size = read_line(socket).await?;
         let size = usize::from_str_radix(&size, 16).unwrap_or_else(|_| panic!("{size:?}"));
         if size == 0 {
             break;
         }
         let from = body.len();
         body.resize(from + size, 0);
-        socket.read_exact(&mut body[from..]).await.unwrap();
-        read_line(socket).await;
+        socket.read_exact(&mut body[from..]).await?;
+        read_line(socket).await?;
     }
-    String::from_utf8(body).unwrap()
+    Ok(String::from_utf8(body).unwrap())
 }
 
-async fn read_line(socket: &mut (impl AsyncBufRead + Unpin)) -> String {
+async fn read_line(socket: &mut (impl AsyncBufRead + Unpin)) -> io::Result<String> {
     let mut line = String::new();
-    socket.read_line(&mut line).await.unwrap();
-    line.trim_end().to_owned()
+    socket.read_line(&mut line).await?;
+    Ok(line.trim_end().to_owned())
 }

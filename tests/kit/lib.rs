@@ -13,6 +13,7 @@ pub mod rolling_restart;
 pub mod statistics;
 pub mod steady_load;
 pub mod tool;
+pub mod wait;
 
 use std::path::PathBuf;
 

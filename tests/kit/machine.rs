@@ -51,7 +51,7 @@ pub fn announce(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Reports that the current test, or a part of it, cannot run here. `tests/steps.sh` lists these.
+/// Reports that the current test, or a part of it, cannot run here. `make test` lists these.
 ///
 /// # Panics
 /// Panics if the file in `ORRERY_SKIP_LOG` cannot be written, since the test would pass unnoticed.

@@ -1,14 +1,17 @@
 //! A test cluster of server processes on loopback, which can be started, killed, paused and
 //! restarted.
 
+mod logs;
 mod process;
 
 use std::{
+    error::Error,
     fs::{self, File},
+    future::poll_fn,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
@@ -17,25 +20,26 @@ use nix::sys::{
     wait::{Id, WaitPidFlag, waitid},
 };
 use tempfile::TempDir;
-use tokio::time::sleep;
-use tonic::transport::Channel;
+use tonic::{
+    body::Body,
+    codegen::{Service, http},
+    transport::Channel,
+};
 
 use self::process::Member;
-use crate::port::Port;
+use crate::{
+    port::Port,
+    wait::{expect, until},
+};
 
 /// The log message that signals readiness. etcd's tests wait for the same one.
 const READY: &str = "ready to serve client requests";
 
-/// Startup timeout. Allows for crash recovery on a busy machine.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The page that tells whether a member is healthy. Some tests start on data with an alarm.
+const HEALTH: &str = "/health?exclude=NOSPACE";
 
-/// Shutdown timeout. Allows for a leadership transfer.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Timeout for an expected log line.
-const LOG_TIMEOUT: Duration = Duration::from_secs(30);
-
-const POLL: Duration = Duration::from_millis(5);
+/// The start of the log message of a panic.
+const PANIC: &str = r#""msg":"panic"#;
 
 /// Certificate directory, relative to the cluster's temporary directory.
 const CERTIFICATES: &str = "certs";
@@ -115,10 +119,17 @@ impl Setup {
         Cluster { members, setup: self }
     }
 
+    /// Starts all members, and waits until they are healthy.
     pub async fn start(self) -> Cluster {
         let mut cluster = self.prepare();
         let all = cluster.indices();
         cluster.restart(&all).await.unwrap_or_else(|err| panic!("{err}"));
+        // A new cluster can need a second election after its members were ready.
+        if !cluster.setup.binary.ends_with("etcd") {
+            for i in all {
+                until(&format!("m{i} to be healthy"), async || cluster.check_health(i).await).await;
+            }
+        }
         cluster
     }
 
@@ -162,7 +173,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts members of the server under test and waits until all are ready.
+    /// Starts members of the server under test and waits until all are healthy.
     pub async fn start(size: usize) -> Cluster {
         Setup::new(size).start().await
     }
@@ -255,15 +266,9 @@ impl Cluster {
 
     /// Waits for a member to exit.
     pub async fn wait_exit(&mut self, i: usize) -> ExitStatus {
-        let start = Instant::now();
         let process = self.members[i].process.as_mut().expect("member was started");
-        let status = loop {
-            if let Some(status) = process.try_wait().unwrap() {
-                break status;
-            }
-            assert!(start.elapsed() < STOP_TIMEOUT, "member {i} did not exit");
-            sleep(POLL).await;
-        };
+        let exited = async || process.try_wait().unwrap().ok_or("it is running");
+        let status = until(&format!("m{i} to exit"), exited).await;
         self.members[i].process = None;
         status
     }
@@ -279,25 +284,6 @@ impl Cluster {
     /// Returns the PID of a running member.
     pub fn pid(&self, i: usize) -> u32 {
         self.members[i].pid().expect("member is running")
-    }
-
-    /// Returns a member's log across all restarts. It is complete only up to the ready message, or
-    /// once the member has exited by itself; use [`Cluster::wait_log`] for later lines.
-    pub fn log(&self, i: usize) -> String {
-        String::from_utf8_lossy(&fs::read(&self.members[i].log).unwrap()).into_owned()
-    }
-
-    /// Waits until a member's log contains `text`. A member writes its log from a queue, so a line
-    /// can appear after the response to the request that caused it.
-    ///
-    /// # Panics
-    /// Panics if `text` does not appear within 30 s.
-    pub async fn wait_log(&self, i: usize, text: &str) {
-        let start = Instant::now();
-        while !self.log(i).contains(text) {
-            assert!(start.elapsed() < LOG_TIMEOUT, "m{i} did not log {text:?}:\n{}", self.log(i));
-            sleep(POLL).await;
-        }
     }
 
     /// Sends SIGKILL to all `victims`, then waits for them to exit.
@@ -337,25 +323,27 @@ impl Cluster {
     }
 
     /// Starts stopped members and waits until they are ready.
+    ///
+    /// # Errors
+    /// Fails if one of them exits instead.
     pub async fn restart(&mut self, members: &[usize]) -> Result<(), String> {
         for &i in members {
             self.spawn(i);
         }
-        let start = Instant::now();
-        while !members.iter().all(|&i| self.members[i].is_ready()) {
+        until(&format!("members {members:?} to be ready"), async || {
+            if members.iter().all(|&i| self.members[i].is_ready()) {
+                return Ok(Ok(()));
+            }
             for &i in members {
                 let process = self.members[i].process.as_mut().expect("just started");
                 if let Some(status) = process.try_wait().unwrap() {
                     self.members[i].process = None;
-                    return Err(format!("member {i} exited during startup: {status}"));
+                    return Ok(Err(format!("member {i} exited during startup: {status}")));
                 }
             }
-            if start.elapsed() > START_TIMEOUT {
-                return Err(format!("members {members:?} not ready after {START_TIMEOUT:?}"));
-            }
-            sleep(POLL).await;
-        }
-        Ok(())
+            Err("they are starting")
+        })
+        .await
     }
 
     /// Starts a stopped member without waiting for it.
@@ -364,7 +352,7 @@ impl Cluster {
         let member = &mut self.members[i];
         assert!(member.process.is_none(), "member {i} is already running");
         let log = File::options().create(true).append(true).open(&member.log).unwrap();
-        member.log_offset = log.metadata().unwrap().len().try_into().unwrap();
+        member.log_offset = member.log_length();
         let process = self
             .setup
             .command()
@@ -412,16 +400,28 @@ impl Cluster {
 
     /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> usize {
-        let start = Instant::now();
-        while start.elapsed() < START_TIMEOUT {
+        until("a leader", async || {
             for (i, member) in self.members.iter().enumerate() {
                 if member.process.is_some() && is_leader(&mut self.client(i).await).await {
-                    return i;
+                    return Ok(i);
                 }
             }
-            sleep(POLL).await;
+            Err("no member leads")
+        })
+        .await
+    }
+
+    /// Requests `/health` over a gRPC channel, which has the cluster's TLS settings.
+    async fn check_health(&self, i: usize) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let mut endpoint = Channel::from_shared(self.endpoint(i))?;
+        if let Some(tls) = &self.setup.tls {
+            endpoint = endpoint.tls_config(tls.clone())?;
         }
-        panic!("no leader in {START_TIMEOUT:?}");
+        let mut channel = endpoint.connect().await?;
+        poll_fn(|context| channel.poll_ready(context)).await?;
+        let status = channel.call(http::Request::get(HEALTH).body(Body::empty())?).await?.status();
+        // Some tests move the page to another port, or allow it only for other hosts.
+        Ok(expect(status.is_success() || status.is_client_error(), status)?)
     }
 
     /// Returns a client pinned to one member.
@@ -454,9 +454,14 @@ impl Drop for Cluster {
             }
             member.kill();
         }
-        if std::thread::panicking() {
+        // A member survives the panic of a read or a background job, which its test may not notice.
+        let has_panic =
+            |member: &&Member| member.log.exists() && member.log_from(0).contains(PANIC);
+        let panicked = self.members.iter().find(has_panic).map(|member| member.log.clone());
+        if std::thread::panicking() || panicked.is_some() {
             self.setup.root.disable_cleanup(true);
             eprintln!("logs and data are kept in {}", self.setup.root.path().display());
+            assert!(std::thread::panicking(), "a member has panicked: {panicked:?}");
             return;
         }
         // `TempDir` ignores removal errors, which would silently fill the disk.

@@ -1,13 +1,20 @@
-//! Locates the etcd binary used for comparisons.
+//! Locates the real etcd that tests compare with.
 
-use std::{env, fs, path::PathBuf};
+use std::{env, path::PathBuf};
 
-/// Returns `$ETCD` if set, otherwise the cached etcd binary.
+/// The module whose version `tests/go.mod` pins, as that file names it.
+const SERVER_MODULE: &str = "go.etcd.io/etcd/server/v3 v";
+
+/// Returns `ETCD` if set, otherwise the binary that `make peers` has built, if any. The cache may
+/// also have older releases.
 pub fn etcd() -> Option<PathBuf> {
+    let variable = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     let cached = || {
-        let peers = PathBuf::from(env::var_os("HOME")?).join(".cache/orrery/peers");
-        let dirs = fs::read_dir(peers).ok()?.filter_map(Result::ok);
-        dirs.map(|dir| dir.path().join("etcd")).find(|binary| binary.is_file())
+        let (_, rest) = include_str!("../go.mod").split_once(SERVER_MODULE)?;
+        let version = rest.split_whitespace().next()?;
+        let cache =
+            variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
+        Some(cache.join(format!("orrery/peers/etcd-{version}/etcd"))).filter(|path| path.is_file())
     };
-    env::var_os("ETCD").filter(|path| !path.is_empty()).map(PathBuf::from).or_else(cached)
+    variable("ETCD").or_else(cached)
 }

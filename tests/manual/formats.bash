@@ -71,11 +71,10 @@ open_fixture() {
     fi
     rm m?.env
     tar --extract --no-same-owner --file "$archive"
-    jq -se "map(.format) | max == $2" m?.orrery/orrery.json
     grep -q 'value 3' keys.txt
     start_members
-    # The member replays its log after it starts to serve.
     eventually has_recorded_state
+    jq -se "map(.format) | max == $2" m?.orrery/member/orrery.json
 }
 
 assert_write_survives_restart() {

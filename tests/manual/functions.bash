@@ -104,6 +104,14 @@ member_id() {
     etcdctl member list | awk -F ', ' -v name="$1" '$3 == name { print $1 }'
 }
 
+# Repeats the removal until the member is gone: an attempt that has failed may have removed it.
+remove_member() {
+    local id
+    until id=$(set -o pipefail; member_id "$1") && [ -z "$id" ]; do
+        etcdctl member remove "$id" || sleep 0.2
+    done
+}
+
 current_revision() {
     etcdctl get any -w json | jq .header.revision
 }

@@ -39,9 +39,25 @@ upgrade_under_load() {
     eventually hashes_agree --rev "$(current_revision)"
 }
 
-# assert_restores DIRECTORY POINT STATE: one member that is restored from this backup has the keys in the file STATE.
+# Follows the changelog's way back on each member in turn. The release first refuses the directory, and leaves it unchanged.
+downgrade_under_load() {
+    local before
+    for m in m1 m2 m3; do
+        stop_member $m
+        before=$(find $m.orrery -printf '%p %s %T@\n')
+        as_released start_member $m
+        eventually fails kill -0 "$(<$m.pid)"
+        diff <(echo "$before") <(find $m.orrery -printf '%p %s %T@\n')
+        DATA_DIR=$m.orrery run_section ../CHANGELOG 'Return to 0.3.0'
+        as_released start_member $m
+        wait_healthy
+    done
+    assert_no_write_lost
+}
+
+# assert_restores DIRECTORY POINT STATE [FLAG...]: one member that is restored from this backup has the keys in the file STATE.
 assert_restores() {
-    orrery backup restore --backup "file://$PWD/$1" --backup-key-file backup.key --to "$2" --data-dir restored.orrery
+    orrery backup restore --backup "file://$PWD/$1" --backup-key-file backup.key --to "$2" --data-dir restored.orrery "${@:4}"
     assert_restored "$3"
 }
 
@@ -79,6 +95,6 @@ upgrade_with_backup() {
     wait_for_backup
     orrery backup verify --backup "file://$PWD/backup" --backup-key-file backup.key
     assert_restores released-backup "$revision" released.json
-    assert_restores backup "$revision" released.json
-    assert_restores backup "$upgraded" upgraded.json
+    assert_restores backup "$revision" released.json --encrypt-with=none
+    assert_restores backup "$upgraded" upgraded.json --encrypt-with=none
 }

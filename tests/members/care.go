@@ -3,6 +3,7 @@ package members
 import (
 	"bytes"
 	"crypto/rand"
+	"encoding/hex"
 	"encoding/json"
 	"os"
 	"path/filepath"
@@ -42,10 +43,18 @@ func (c *Cluster) Tool(flags ...string) Tool {
 	return Tool{Binary: c.Members[0].Path, Flags: append([]string{"--endpoints=" + strings.Join(c.Endpoints(), ",")}, flags...)}
 }
 
+// NewSecret returns a key or a token, as `openssl rand -hex 32` makes it.
+func NewSecret() string {
+	secret := make([]byte, 32)
+	// It never fails.
+	_, _ = rand.Read(secret)
+	return hex.EncodeToString(secret)
+}
+
 // WriteSecret makes a file with a key or a token.
 func WriteSecret(dir, name string) (string, error) {
 	file := filepath.Join(dir, name)
-	return file, os.WriteFile(file, []byte(rand.Text()+"\n"), 0o600)
+	return file, os.WriteFile(file, []byte(NewSecret()+"\n"), 0o600)
 }
 
 // Restore makes the data directory of a member that has not run; it returns what is said.
@@ -96,7 +105,7 @@ func (m *Member) Spoil(table bool, count int) error {
 	dir := m.Argument("--data-dir")
 	var file string
 	var content []byte
-	tables, _ := filepath.Glob(filepath.Join(dir, "state/state-*/*.sst"))
+	tables, _ := filepath.Glob(filepath.Join(dir, "member/state/state-*/*.sst"))
 	for _, path := range tables {
 		if read, _ := os.ReadFile(path); table && len(read) > max(len(content), 64<<10) {
 			file, content = path, read
@@ -104,7 +113,7 @@ func (m *Member) Spoil(table bool, count int) error {
 	}
 	at := len(content) / 3
 	if file == "" {
-		segments, _ := filepath.Glob(filepath.Join(dir, "log/*.log"))
+		segments, _ := filepath.Glob(filepath.Join(dir, "member/log/*.log"))
 		file = slices.Max(segments)
 		content, _ = os.ReadFile(file)
 		at = lastValue(content)

@@ -4,7 +4,6 @@ package members
 
 import (
 	"bytes"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -78,7 +77,7 @@ func (m *Member) DeletedFiles() (paths []string) {
 func PrependKey(file string) error {
 	old, err := os.ReadFile(file)
 	if err == nil {
-		err = os.WriteFile(file+".new", append([]byte(rand.Text()+"\n"), old...), 0o600)
+		err = os.WriteFile(file+".new", append([]byte(NewSecret()+"\n"), old...), 0o600)
 	}
 	if err != nil {
 		return err

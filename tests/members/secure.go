@@ -25,7 +25,11 @@ func (a *Authority) StartCluster(binary, home string, size int, client Pair, con
 		}
 	}
 	// Without a port of its own for pages, etcd's gRPC costs several times as much with TLS.
-	flags := []string{"--listen-client-http-urls=https://127.0.0.1:0", "--watch-progress-notify-interval=5s"}
+	flags := []string{"--listen-client-http-urls=https://127.0.0.1:0"}
+	for _, m := range c.Members {
+		// etcd 3.5 would refuse the flag, but ignores the variable.
+		m.Environment = append(m.Environment, "ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL=5s")
+	}
 	if err := c.Start(append(flags, a.MemberFlags(served)...)...); err != nil {
 		c.End()
 		return nil, err

@@ -1,18 +1,18 @@
 //! Authentication tests that need multiple members, or inspect files and logs. Responses to
 //! individual requests are covered by `tests/conformance/auth*.txt`.
 
-use std::{
-    fs,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{fs, path::Path};
 
 use base::proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
     AuthenticateRequest, LeaseGrantRequest, PutRequest, RangeRequest, auth_client::AuthClient,
     kv_client::KvClient, lease_client::LeaseClient,
 };
-use testkit::{members::Setup, with_token};
+use testkit::{
+    members::Setup,
+    wait::{expect, until},
+    with_token,
+};
 use tonic::{Code, Status, transport::Channel};
 
 const PASSWORD: &str = "a-password-that-stands-nowhere";
@@ -123,11 +123,10 @@ async fn leases_expire_with_auth_and_restart_invalidates_tokens() {
     kv.put(put("k", 7)).await.unwrap();
     enable(&mut auth).await;
     let token = login(&mut auth, PASSWORD).await.unwrap();
-    let start = Instant::now();
-    while get(&mut kv, &token, false).await.unwrap() > 0 {
-        assert!(start.elapsed() < Duration::from_secs(30), "lease did not expire");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until("the lease to expire", async || {
+        expect(get(&mut kv, &token, false).await.unwrap() == 0, "its key exists")
+    })
+    .await;
     cluster.stop(0).await;
     cluster.restart(&[0]).await.unwrap();
     let mut kv = KvClient::new(cluster.channel(0).await);

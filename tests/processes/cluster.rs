@@ -13,6 +13,7 @@ mod catch_up;
 mod check;
 mod connection_limit;
 mod corruption;
+mod data_dir;
 mod discovery;
 mod divergence;
 mod first_start;
@@ -44,5 +45,6 @@ mod timing;
 mod traffic;
 mod wanted_members;
 mod watchers;
+mod weak_keys;
 
 use testkit::members;

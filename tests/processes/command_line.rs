@@ -147,7 +147,7 @@ fn locks_data_dir_and_stops_on_signal() {
 
         member.signal(signal);
         assert_eq!(member.child.wait().unwrap().code(), Some(0), "{signal}");
-        assert!(dir.path().join("default.orrery/orrery.json").exists());
+        assert!(dir.path().join("default.orrery/member/orrery.json").exists());
     }
 }
 
@@ -249,7 +249,7 @@ fn waiting_member_gives_systemd_the_reason() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
-    std::fs::write(dir.path().join("token"), "0123456789abcdef").unwrap();
+    std::fs::write(dir.path().join("token"), "0123456789abcdef".repeat(4)).unwrap();
     // The other member accepts connections, but never responds.
     let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let members = format!("--members=other=http://{}", other.local_addr().unwrap());
@@ -301,7 +301,7 @@ fn ignores_disk_fault_without_its_flag() {
     let until = std::time::SystemTime::now() + std::time::Duration::from_hours(1);
     StallControl::new(dir.path()).set(Stall { delay: SyncDelay::Hung, until }).unwrap();
     Member::start(dir.path(), &["--data-dir=."]).wait_for("ready to serve client requests");
-    assert!(dir.path().join("log").exists());
+    assert!(dir.path().join("member/log").exists());
 }
 
 /// Returns the body of an HTTP GET to the member at `url`.

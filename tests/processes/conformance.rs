@@ -74,11 +74,10 @@ async fn conforms_under_faults() {
             Box::pin(outcome.run(&mut server, &script, (case, exchanges), &mut nemesis)).await;
         }
     }
-    let (stats, snapshots) = (&nemesis.stats, nemesis.snapshots());
-    outcome.check(&format!(
-        "3 members with faults from seed {seed}, {stats:?}, {snapshots} snapshots installed"
-    ));
-    assert!(snapshots > 0 && stats.restarts > 0 && stats.leader_changes > 0, "too few faults");
+    let stats = &nemesis.stats;
+    outcome.check(&format!("3 members with faults from seed {seed}, {stats:?}"));
+    assert!(stats.restarts > 0 && stats.leader_changes > 0, "too few faults");
+    nemesis.wait_snapshot().await;
 }
 
 #[tokio::test]

@@ -174,7 +174,7 @@ async fn listener_level_is_default_and_cap() {
     let flag = format!("--listen-consistency={url}=bounded,max-staleness-ms=9000");
     cluster.set_flags(&[&flag]);
     cluster.restart(&[0]).await.unwrap();
-    assert!(cluster.log(0).contains("kube-apiserver needs strong"));
+    assert!(cluster.startup_log(0).await.contains("kube-apiserver needs strong"));
     let mut kv = kv(&cluster, 0).await;
     put(&mut kv).await;
     for headers in

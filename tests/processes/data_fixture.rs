@@ -166,7 +166,7 @@ async fn make() {
         ["--create", "--gzip", "--sparse", "--hole-detection=raw", "--owner=0", "--group=0"];
     let mut arguments = sparse.to_vec();
     // Exclude the disk reserve, the lock file and RocksDB's info logs.
-    arguments.extend(["--exclude=./reserve", "--exclude=./lock", "--exclude=LOG*"]);
+    arguments.extend(["--exclude=reserve", "--exclude=lock", "--exclude=LOG*"]);
     tar(&arguments, cluster.data_dir(0), &fixture("tar.gz"));
     fs::write(fixture("txt"), contents).unwrap();
 }
@@ -201,7 +201,7 @@ async fn opens_data_dir_of_older_build() {
 async fn store_format_conversion_round_trips() {
     let mut cluster = from_fixture().start().await;
     let expected = fs::read_to_string(fixture("txt")).unwrap();
-    let current = cluster.data_dir(0).join("state/CURRENT");
+    let current = cluster.data_dir(0).join("member/state/CURRENT");
     assert_eq!(fs::read_to_string(&current).unwrap(), "state-1 format 2\n");
     for (flag, name) in [("--store-format=1", "state-2"), ("--store-format=2", "state-2 format 2")]
     {

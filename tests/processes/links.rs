@@ -81,11 +81,10 @@ fn defines_flags(path: &str) -> bool {
 }
 
 fn is_make_target(files: &Files, target: &str) -> bool {
-    let makefiles = files.iter().filter(|(path, _)| *path == "Makefile" || path.ends_with(".mk"));
-    let lines = makefiles.flat_map(|(_, text)| text.lines());
-    let rules = lines.filter(|line| line.starts_with(char::is_lowercase));
-    let mut names = rules.filter_map(|rule| rule.split_once(':'));
-    names.any(|(names, _)| names.split(' ').any(|name| name == target))
+    let sources = files.iter().filter(|(path, _)| path.starts_with("xtask/src/"));
+    let mut definitions = sources.flat_map(|(_, text)| text.split("task(").skip(1));
+    let name = format!("\"{target}\",");
+    target == "help" || definitions.any(|rest| rest.trim_start().starts_with(&name))
 }
 
 #[test]

@@ -4,14 +4,16 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::PathBuf,
-    time::Duration,
 };
 
 use etcd_client::{AlarmAction, AlarmType, Compare, CompareOp, MemberAddOptions, Txn, TxnOp};
 use members::{Cluster, Setup};
-use testkit::{http, machine::skip, members, peers};
-
-use crate::cluster::listed::until;
+use testkit::{
+    http,
+    machine::skip,
+    members, peers,
+    wait::{expect, until},
+};
 
 /// etcd metrics that Orrery does not export, with the reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
@@ -145,7 +147,6 @@ async fn families_of(binary: PathBuf) -> BTreeMap<String, Family> {
     let cluster = setup.start().await;
     for member in cluster.indices() {
         traffic(&cluster, member).await;
-        // Bootstrap can take a second election, after which a member is briefly unhealthy.
         for path in ["/health", "/livez", "/readyz"] {
             until(path, async || {
                 let response = http::get(cluster.client_address(member), path).await;
@@ -175,13 +176,8 @@ async fn rare_events(cluster: &Cluster) {
     client.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
     let learner = MemberAddOptions::new().with_is_learner();
     // Rejected until the members have been connected for a while.
-    let added = loop {
-        let urls = ["http://127.0.0.1:1"];
-        match client.member_add(urls, Some(learner.clone())).await {
-            Ok(added) => break added,
-            Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
-        }
-    };
+    let add = async || client.member_add(["http://127.0.0.1:1"], Some(learner.clone())).await;
+    let added = until("the addition", add).await;
     let learner = added.member().unwrap().id();
     assert!(client.member_promote(learner).await.is_err());
 }
@@ -349,13 +345,12 @@ async fn reports_peer_metrics() {
     for member in cluster.indices() {
         let address = cluster.client_address(member);
         // Idle peers probe each other only periodically.
-        let metrics = loop {
+        let metrics = until("round trips to both peers", async || {
             let metrics = Metrics::parse(&scrape(address).await);
-            if count(&metrics, "etcd_network_peer_round_trip_time_seconds_count{") == 2 {
-                break metrics;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        };
+            let peers = count(&metrics, "etcd_network_peer_round_trip_time_seconds_count{");
+            expect(peers == 2, peers).map(|()| metrics)
+        })
+        .await;
         let count = |name: &str| count(&metrics, name);
         assert_eq!(count("etcd_network_known_peers{"), 3);
         assert_eq!(count("etcd_network_active_peers{"), 2);
@@ -381,13 +376,11 @@ async fn openmetrics_has_same_names() {
         lines: usize::MAX,
     };
     // The cluster version is set only after the member starts serving.
-    let resp = loop {
+    let resp = until("the cluster version", async || {
         let resp = http::send(cluster.client_address(0), &request).await;
-        if resp.body.contains("\netcd_cluster_version{") {
-            break resp;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+        expect(resp.body.contains("\netcd_cluster_version{"), &resp.body).map(|()| resp)
+    })
+    .await;
     assert!(resp.header("content-type").unwrap().starts_with("application/openmetrics-text;"));
     assert!(resp.body.ends_with("# EOF\n"));
     let names = |text: &str| -> BTreeSet<String> {

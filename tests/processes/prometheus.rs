@@ -23,14 +23,17 @@ use nix::{
     sys::statvfs::statvfs,
 };
 use serde_json::Value;
-use testkit::{http, machine::skip, members, port::Port};
+use testkit::{
+    http,
+    machine::skip,
+    members,
+    port::Port,
+    wait::{expect, until},
+};
 use tokio::{sync::Mutex, time::sleep};
 
 /// The scrape job name.
 const JOB: &str = "orrery";
-
-/// Time allowed for Prometheus to start or for an alert to fire.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time for which a healthy cluster must raise no alert. Many times the shortened `for` duration.
 const QUIET: Duration = Duration::from_secs(15);
@@ -77,7 +80,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
     prometheus.wait_for("calls are counted", "rate(etcd_mvcc_put_total[20s]) > 1").await;
 
     // A scrape that takes over a second marks its series stale until the next one.
-    crate::cluster::listed::until("series for all rules and panels", async || {
+    until("series for all rules and panels", async || {
         let mut errors = prometheus.rules_without_series().await;
         errors.extend(prometheus.panels_without_series().await);
         errors.is_empty().then_some(()).ok_or(errors.join("\n"))
@@ -90,7 +93,8 @@ async fn alerts_and_dashboard_work_on_real_members() {
     }
     load.abort();
 
-    let set = ["read-mode", "set", "commit-wait", "--endpoints", &cluster.endpoints().join(",")];
+    let endpoints = cluster.endpoints().join(",");
+    let set = ["read-mode", "set", "commit-wait", "--force", "--endpoints", &endpoints];
     assert!(Command::new(testkit::orrery()).args(set).output().unwrap().status.success());
     prometheus.wait_firing(&["orreryReadModeFallback"]).await;
     files.check_alerts(&prometheus).await;
@@ -172,7 +176,7 @@ async fn alerts_on_unavailable_backup_store() {
     let _lock = LOCK.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let (key, target) = (dir.path().join("key"), dir.path().join("backup"));
-    fs::write(&key, "k".repeat(32)).unwrap();
+    fs::write(&key, "0123456789abcdef".repeat(4)).unwrap();
     let mut setup = Setup::new(3);
     setup.flags.push(format!("--backup-to=file://{}", target.display()));
     setup.flags.push(format!("--backup-key-file={}", key.display()));
@@ -319,16 +323,14 @@ impl Prometheus {
     }
 
     async fn wait_ready(&mut self, log: &Path) {
-        let start = Instant::now();
-        while tokio::net::TcpStream::connect(self.address).await.is_err()
-            || http::get(self.address, "/-/ready").await.status != 200
-        {
-            let output = || fs::read_to_string(log).unwrap();
-            let status = self.process.try_wait().unwrap();
-            assert!(status.is_none(), "Prometheus exited: {}", output());
-            assert!(start.elapsed() < TIMEOUT, "Prometheus is not ready: {}", output());
-            sleep(Duration::from_millis(50)).await;
-        }
+        until("Prometheus to be ready", async || {
+            let output = fs::read_to_string(log).unwrap();
+            assert!(self.process.try_wait().unwrap().is_none(), "Prometheus exited: {output}");
+            let is_ready = tokio::net::TcpStream::connect(self.address).await.is_ok()
+                && http::get(self.address, "/-/ready").await.status == 200;
+            expect(is_ready, output)
+        })
+        .await;
     }
 
     /// Runs an instant query. Returns the series or Prometheus's error.
@@ -356,11 +358,10 @@ impl Prometheus {
     }
 
     async fn wait_for(&self, label: &str, expression: &str) {
-        let start = Instant::now();
-        while self.query(expression).await.unwrap().is_empty() {
-            assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?}: {label}");
-            sleep(Duration::from_millis(200)).await;
-        }
+        until(label, async || {
+            expect(!self.query(expression).await.unwrap().is_empty(), "no series")
+        })
+        .await;
     }
 
     /// Returns the names of the firing alerts.
@@ -379,29 +380,25 @@ impl Prometheus {
     }
 
     async fn wait_firing(&self, names: &[&str]) {
-        let start = Instant::now();
-        loop {
+        until(&format!("{names:?} to fire"), async || {
             let firing = self.firing().await;
-            if names.iter().all(|name| firing.contains(*name)) {
-                return;
-            }
-            assert!(start.elapsed() < TIMEOUT, "expected {names:?}, firing {firing:?}");
-            sleep(Duration::from_millis(200)).await;
-        }
+            expect(names.iter().all(|name| firing.contains(*name)), format!("{firing:?}"))
+        })
+        .await;
     }
 
     /// Waits until exactly these alerts have fired for `SETTLE_TIME`. Fails if any other fires.
     async fn wait_only(&self, names: &[&str]) {
         self.wait_for("all members are scraped", "count(up == 1) == 3").await;
         let expected: BTreeSet<String> = names.iter().map(|&name| name.to_owned()).collect();
-        let (start, mut since) = (Instant::now(), None);
-        while since.is_none_or(|since: Instant| since.elapsed() < SETTLE_TIME) {
+        let mut since = None;
+        until(&format!("only {expected:?} to fire"), async || {
             let firing = self.real_alerts().await;
             assert!(firing.is_subset(&expected), "expected {expected:?}, firing {firing:?}");
             since = (firing == expected).then(|| since.unwrap_or_else(Instant::now));
-            assert!(start.elapsed() < TIMEOUT, "expected {expected:?}, firing {firing:?}");
-            sleep(Duration::from_millis(200)).await;
-        }
+            expect(since.is_some_and(|since| since.elapsed() >= SETTLE_TIME), format!("{firing:?}"))
+        })
+        .await;
     }
 
     /// Reports rules that fail to evaluate, or can never fire because they match no series.

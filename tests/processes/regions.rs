@@ -7,10 +7,7 @@ mod recovery;
 mod roles;
 mod witness;
 
-use std::{
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{process::Command, time::Duration};
 
 use base::proto::{
     etcdserverpb::{
@@ -27,8 +24,12 @@ use base::proto::{
 use eligibility::wait_passive;
 use etcd_client::GetOptions;
 use members::{Cluster, Setup};
-use testkit::{members, steady_load::Writer, with_token};
-use tokio::time::sleep;
+use testkit::{
+    members,
+    steady_load::Writer,
+    wait::{expect, until, until_blocking},
+    with_token,
+};
 use tonic::{Code, Response, Status, transport::Channel};
 
 const EAST: &str = "eastus";
@@ -37,11 +38,6 @@ const JAPAN: &str = "japaneast";
 
 /// The region of each member, by index.
 const REGIONS: [&str; 3] = [EAST, WEST, JAPAN];
-
-/// Covers the grace period for a lost region, plus slack for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-const POLL: Duration = Duration::from_millis(20);
 
 const ELECTION: Duration = Duration::from_millis(500);
 
@@ -99,15 +95,11 @@ async fn wait_for(
     label: &str,
     pred: impl Fn(&RegionsShowResponse) -> bool,
 ) -> RegionsShowResponse {
-    let start = Instant::now();
-    loop {
+    until(label, async || {
         let status = regions.show(RegionsShowRequest {}).await.unwrap().into_inner();
-        if pred(&status) {
-            return status;
-        }
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {label}: {status:?}");
-        sleep(POLL).await;
-    }
+        expect(pred(&status), format!("{status:?}")).map(|()| status)
+    })
+    .await
 }
 
 async fn wait_leader_in(regions: &mut Regions, region: &str) -> RegionsShowResponse {
@@ -151,18 +143,12 @@ async fn keys(cluster: &Cluster, i: usize) -> Vec<u64> {
 async fn retry_change(
     mut call: impl AsyncFnMut() -> Result<Response<RegionsChangeResponse>, Status>,
 ) -> Option<Account> {
-    let start = Instant::now();
-    loop {
-        match call().await {
-            Ok(resp) => return resp.into_inner().account,
-            Err(err) => {
-                let is_transient = err.message().ends_with("nothing was changed")
-                    || matches!(err.code(), Code::Unavailable | Code::DeadlineExceeded);
-                assert!(is_transient && start.elapsed() < TIMEOUT, "{err}");
-                sleep(POLL).await;
-            }
-        }
-    }
+    let check = |err: &Status| {
+        let is_transient = err.message().ends_with("nothing was changed")
+            || matches!(err.code(), Code::Unavailable | Code::DeadlineExceeded);
+        assert!(is_transient, "{err}");
+    };
+    until("a region change", async || call().await.inspect_err(check)).await.into_inner().account
 }
 
 /// Performs a planned failover.
@@ -229,18 +215,18 @@ fn run_err(cluster: &Cluster, arguments: &[&str]) -> (String, Option<i32>) {
 
 /// Runs a command until it succeeds, retrying like [`retry_change`]. Returns its stdout.
 fn run_ok(cluster: &Cluster, arguments: &[&str]) -> String {
-    let start = Instant::now();
-    loop {
+    until_blocking("the command to succeed", || {
         let output = tool(cluster, arguments);
         if output.status.success() {
-            return String::from_utf8(output.stdout).unwrap();
+            return Ok(String::from_utf8(output.stdout).unwrap());
         }
         let err = String::from_utf8(output.stderr).unwrap();
         let is_transient = err.trim_end().ends_with("nothing was changed")
             || err.starts_with("Error: etcdserver: ")
             || err.contains("code = DeadlineExceeded");
-        assert!(is_transient && start.elapsed() < TIMEOUT, "{err}");
-    }
+        assert!(is_transient, "{err}");
+        Err(err)
+    })
 }
 
 fn tool(cluster: &Cluster, arguments: &[&str]) -> std::process::Output {
@@ -296,6 +282,32 @@ async fn cli_lists_regions_and_reports_errors() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_move_the_leader_even_if_the_policy_is_unchanged() {
+    let mut cluster = start_three().await;
+    run_ok(&cluster, &["configure", "--failback", "automatic", "--failback-after", "1h"]);
+    let mut west = regions(&cluster, 1).await;
+    let order = "eastus=0,westeurope=1,japaneast=2";
+    for command in [
+        &["failover", "--to", EAST][..],
+        &["set-priorities", order],
+        &["configure", "--locations", order],
+    ] {
+        let target = cluster.client(1).await.status().await.unwrap().header().unwrap().member_id();
+        drop(cluster.client(0).await.move_leader(target).await);
+        wait_for(&mut west, "the leader has left", |it| ![EAST, ""].contains(&&*it.leader_region))
+            .await;
+        run_ok(&cluster, command);
+        let shown = regions(&cluster, 0).await.show(RegionsShowRequest {}).await.unwrap();
+        assert_eq!(shown.get_ref().leader_region, EAST, "{command:?}");
+    }
+    cluster.kill(&[0]);
+    let has_moved = |it: &RegionsShowResponse| it.leader_answered && it.leader_region != EAST;
+    wait_for(&mut west, "another region leads", has_moved).await;
+    let (error, status) = run_err(&cluster, &["failover", "--to", EAST]);
+    assert!(error.contains("eastus") && status == Some(5), "{error}");
+}
+
 async fn add_user(auth: &mut AuthClient<Channel>, name: &str) -> Result<(), Status> {
     let (name, password) = (name.to_owned(), "p".to_owned());
     auth.user_add(AuthUserAddRequest { name, password, ..Default::default() }).await.map(drop)
@@ -304,16 +316,16 @@ async fn add_user(auth: &mut AuthClient<Channel>, name: &str) -> Result<(), Stat
 /// Retries an auth change while there is no leader. An unacknowledged attempt may have been
 /// applied, in which case the user already exists or authentication is already required.
 async fn retry_auth(mut call: impl AsyncFnMut() -> Result<(), Status>) {
-    let start = Instant::now();
-    while let Err(err) = call().await {
+    until("an auth change", async || {
+        let Err(err) = call().await else { return Ok(()) };
         let applied = ["user name already exists", "user name is empty"];
         if applied.iter().any(|msg| err.message().ends_with(msg)) {
-            return;
+            return Ok(());
         }
-        let is_transient = matches!(err.code(), Code::Unavailable | Code::DeadlineExceeded);
-        assert!(is_transient && start.elapsed() < TIMEOUT, "{err}");
-        sleep(POLL).await;
-    }
+        assert!(matches!(err.code(), Code::Unavailable | Code::DeadlineExceeded), "{err}");
+        Err(err)
+    })
+    .await;
 }
 
 /// Enables authentication, with the users root and alice.

@@ -1,22 +1,20 @@
 //! Tests the `etcd-client` crate against 3 members with mutual TLS and authentication, and against
 //! a port that serves both TLS and plaintext.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, LeaseTimeToLiveOptions,
-    LockOptions, Permission, PermissionType, PutOptions, ResignOptions, Txn, TxnOp, WatchOptions,
+    LockOptions, Permission, PermissionType, ProclaimOptions, PutOptions, ResignOptions, Txn,
+    TxnOp, WatchOptions, WatchResponse, WatchStream,
 };
 use members::{Cluster, Setup};
-use testkit::members;
+use testkit::{
+    members,
+    wait::{DEADLINE, until},
+};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
-
-/// Timeout for expected events.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 const TOKEN_TTL: Duration = Duration::from_secs(10);
 
@@ -81,7 +79,7 @@ async fn permitted_requests_succeed() {
     let mut watch = app.watch("app/", Some(from_start)).await.unwrap();
     let mut values = Vec::new();
     while values.len() < 2 {
-        let resp = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
+        let resp = timeout(DEADLINE, watch.message()).await.unwrap().unwrap().unwrap();
         values.extend(resp.events().iter().map(|event| event.kv().unwrap().value().to_vec()));
     }
     assert_eq!(values, [b"1", b"2"]);
@@ -110,7 +108,7 @@ async fn locks_and_elections_respect_permissions() {
     let mut waiter = tokio::spawn(async move { other.lock("app/lock", None).await.map(|_| other) });
     assert!(timeout(Duration::from_millis(300), &mut waiter).await.is_err(), "lock not held");
     app.unlock(held.key()).await.unwrap();
-    let mut other = timeout(TIMEOUT, waiter).await.unwrap().unwrap().unwrap();
+    let mut other = timeout(DEADLINE, waiter).await.unwrap().unwrap().unwrap();
     assert_status(
         app.lock("other/lock", Some(owned)).await,
         Code::Unknown,
@@ -119,7 +117,7 @@ async fn locks_and_elections_respect_permissions() {
 
     let campaign = app.campaign("app/election", "one", lease).await.unwrap();
     let mut observed = other.observe("app/election").await.unwrap();
-    let first = timeout(TIMEOUT, observed.message()).await.unwrap().unwrap().unwrap();
+    let first = timeout(DEADLINE, observed.message()).await.unwrap().unwrap().unwrap();
     assert_eq!(first.kv().unwrap().value(), b"one");
     let resign = ResignOptions::new().with_leader(campaign.leader().unwrap().clone());
     app.resign(Some(resign)).await.unwrap();
@@ -175,11 +173,11 @@ async fn clients_reauthenticate_after_token_expiry() {
         let text = "etcdserver: invalid auth token";
         assert_status(stale.get("app/a", None).await, Code::Unauthenticated, text);
         stale.refresh_token().await.unwrap();
-        // Every keep-alive is checked against its stream's token; a watch only on creation.
+        // Every keep-alive is checked against its stream's token; a watch outlasts it.
         keeper.keep_alive().await.unwrap();
         assert_status(renewals.message().await, Code::Unauthenticated, text);
         let resp = loop {
-            let resp = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
+            let resp = timeout(DEADLINE, watch.message()).await.unwrap().unwrap().unwrap();
             if !resp.events().is_empty() {
                 break resp;
             }
@@ -189,23 +187,81 @@ async fn clients_reauthenticate_after_token_expiry() {
     }
 }
 
+async fn next(watch: &mut WatchStream) -> Result<WatchResponse, Error> {
+    timeout(DEADLINE, watch.message()).await.unwrap().map(Option::unwrap)
+}
+
+async fn open(client: &mut Client, key: &str) -> WatchStream {
+    let mut watch = client.watch(key, None).await.unwrap();
+    assert!(next(&mut watch).await.unwrap().created());
+    watch
+}
+
+#[tokio::test]
+async fn revocation_cancels_only_the_affected_streams_and_watchers() {
+    let cluster = start(&["--bcrypt-cost=4"]).await;
+    // One member, because another may not have applied the latest change yet.
+    let connect = async |user| {
+        Client::connect([cluster.endpoint(0)], Some(options(&cluster, user))).await.unwrap()
+    };
+    let (mut root, mut app) = (connect("root").await, connect("app").await);
+    root.role_add("guest").await.unwrap();
+    root.role_grant_permission("guest", Permission::read("public")).await.unwrap();
+    root.user_grant_role("app", "guest").await.unwrap();
+    let lease = root.lease_grant(600, None).await.unwrap().id();
+    let leader = root.campaign("app/election", "old", lease).await.unwrap().take_leader().unwrap();
+    let mut observer = app.observe("app/election").await.unwrap();
+    observer.message().await.unwrap().unwrap();
+    let mut watch = open(&mut app, "app/secret").await;
+    watch.watch("public", None).await.unwrap();
+    let public = next(&mut watch).await.unwrap().watch_id();
+
+    root.user_revoke_role("app", "app").await.unwrap();
+    root.put("app/secret", "new", None).await.unwrap();
+    root.proclaim("new", Some(ProclaimOptions::new().with_leader(leader))).await.unwrap();
+    let canceled = next(&mut watch).await.unwrap();
+    assert!(canceled.canceled() && canceled.events().is_empty(), "{canceled:?}");
+    assert!(canceled.cancel_reason().ends_with("permission denied"), "{canceled:?}");
+    assert_status(observer.message().await, Code::Unknown, "etcdserver: permission denied");
+    root.put("public", "new", None).await.unwrap();
+    let event = next(&mut watch).await.unwrap();
+    assert_eq!((event.watch_id(), event.events().len()), (public, 1));
+
+    // These end a stream, even if it is idle.
+    let revoked = "etcdserver: the credentials of this stream are no longer valid; open a new one";
+    root.user_change_password("app", password("app")).await.unwrap();
+    assert_status(next(&mut watch).await, Code::Unavailable, revoked);
+    let mut watch = open(&mut connect("app").await, "public").await;
+    root.user_delete("app").await.unwrap();
+    assert_status(next(&mut watch).await, Code::Unavailable, revoked);
+    root.auth_disable().await.unwrap();
+    let mut anonymous = cluster.client(0).await;
+    anonymous.get("public", None).await.unwrap();
+    let mut watch = open(&mut anonymous, "public").await;
+    anonymous.auth_enable().await.unwrap();
+    assert_status(next(&mut watch).await, Code::Unavailable, revoked);
+}
+
 /// Writes keys until `count` more are acknowledged. Retries timeouts and unavailability, and panics
 /// on other errors.
 async fn write(client: &mut Client, written: &mut BTreeSet<String>, count: usize) {
-    let (since, target) = (Instant::now(), written.len() + count);
-    while written.len() < target {
-        assert!(since.elapsed() < TIMEOUT, "writes stalled");
+    for _ in 0..count {
         let key = format!("app/w/{:05}", written.len());
-        match timeout(Duration::from_secs(3), client.put(key.clone(), "", None)).await {
-            Ok(Ok(_)) => assert!(written.insert(key)),
-            Ok(Err(Error::GRpcStatus(status))) => {
-                // tonic reports a connection that breaks mid-call as a transport error.
-                let is_transport = status.message() == "transport error";
-                assert!(is_transport || status.code() == Code::Unavailable, "{status:?}");
+        until("a write", async || {
+            match timeout(Duration::from_secs(3), client.put(key.clone(), "", None)).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(Error::GRpcStatus(status))) => {
+                    // tonic reports a connection that breaks mid-call as a transport error.
+                    let is_transport = status.message() == "transport error";
+                    assert!(is_transport || status.code() == Code::Unavailable, "{status:?}");
+                    Err(status.to_string())
+                }
+                Ok(Err(other)) => panic!("{other}"),
+                Err(elapsed) => Err(elapsed.to_string()),
             }
-            Ok(Err(other)) => panic!("{other}"),
-            Err(_) => {}
-        }
+        })
+        .await;
+        written.insert(key);
     }
 }
 
@@ -247,7 +303,7 @@ async fn tokens_leases_and_watches_survive_leader_loss() {
 
     let mut seen = BTreeSet::new();
     while seen.len() < written.len() {
-        let response = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
+        let response = timeout(DEADLINE, watch.message()).await.unwrap().unwrap().unwrap();
         let keys = response.events().iter().map(|event| event.kv().unwrap().key_str().unwrap());
         seen.extend(keys.map(str::to_owned));
     }

@@ -11,12 +11,13 @@ use std::{
 use etcd_client::Permission;
 use serde_json::Value;
 
-use crate::cluster::listed::{Listed, until};
+use crate::cluster::listed::Listed;
 use testkit::{
     disk::Disk,
     machine::{announce, skip},
     members::{Cluster, Setup},
     peers,
+    wait::until,
 };
 
 fn orrery(arguments: &[&str]) -> Output {

@@ -23,6 +23,7 @@ use nix::{
 };
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::wait::{expect, until_blocking};
 
 fn command(dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(testkit::orrery());
@@ -104,6 +105,11 @@ impl Drop for Cluster {
 fn is_running(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
+}
+
+/// Waits until a process that is not a child of the test has exited.
+fn wait_exit(pid: i32) {
+    until_blocking(&format!("process {pid} to exit"), || expect(!is_running(pid), "it is running"));
 }
 
 const REGIONS: [&str; 3] = ["eastus", "eastus2", "centralus"];
@@ -199,6 +205,25 @@ fn encrypt_converts_a_stopped_cluster_and_stays_on() {
     let (key, moved) = (cluster.path("encryption.key"), cluster.dir.path().join("moved"));
     std::fs::rename(&key, &moved).unwrap();
     assert!(refusal(&["up"]).contains("encryption.key is missing"));
+    std::fs::rename(&moved, &key).unwrap();
+    cluster.run(&["down"]);
+    assert!(!cluster.path("").exists());
+}
+
+#[test]
+fn backup_stays_on_and_can_be_restored() {
+    let cluster = Cluster::up(&["--regions=eastus", "--members-per-region=1", "--backup"]);
+    cluster.run(&["down", "--keep-data"]);
+    cluster.run(&["up"]);
+    assert!(!cluster.run(&["status"]).contains("No backup"));
+    cluster.run(&["down", "--keep-data"]);
+    let backup = format!("--backup=file://{}", cluster.path("backup").display());
+    let key_file = "--backup-key-file=_output/backup.key";
+    cluster.run(&["backup", "restore", "--data-dir=restored", &backup, key_file]);
+
+    let (key, moved) = (cluster.path("backup.key"), cluster.dir.path().join("moved"));
+    std::fs::rename(&key, &moved).unwrap();
+    assert!(text(&orrery(cluster.dir.path(), &["up"]).stderr).contains("backup.key is missing"));
     std::fs::rename(&moved, &key).unwrap();
     cluster.run(&["down"]);
     assert!(!cluster.path("").exists());

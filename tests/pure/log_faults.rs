@@ -104,7 +104,11 @@ impl History {
 }
 
 fn options(history: &History, cache_bytes: usize) -> Options {
-    Options { keys: history.keys.clone(), ..Options::new("/log", 4096, cache_bytes) }
+    Options {
+        keys: history.keys.clone(),
+        marker_dir: Some("/".into()),
+        ..Options::new("/log", 4096, cache_bytes)
+    }
 }
 
 /// Takes a step of a key change, and returns whether there was one to take.

@@ -40,7 +40,7 @@ func (w *world) retireKey() {
 
 // loseKeyList deletes the stored data keys of a running member.
 func (w *world) loseKeyList() {
-	file := filepath.Join(pick(w, w.cluster.Members...).Argument("--data-dir"), "keys.json")
+	file := filepath.Join(pick(w, w.cluster.Members...).Argument("--data-dir"), "member/keys.json")
 	check(os.Remove(file))
 	if !within(patience, func() bool { _, err := os.Stat(file); return err == nil }) {
 		violated("a member has its data keys only in memory")

@@ -90,7 +90,7 @@ func (w *world) restoreWith(to moment, flags ...string) bool {
 	if to.text != "" {
 		flags = append(flags, "--to="+to.text)
 	}
-	output, ok := w.tool(slices.Concat([]string{"backup", "restore"}, flags, w.backup, bootstrapOf(m))...)
+	output, ok := w.tool(slices.Concat([]string{"backup", "restore", "--encrypt-with=none"}, flags, w.backup, bootstrapOf(m))...)
 	w.outcome("restore", to, strings.Split(output, "The revision is bumped")[0], ok)
 	dir := m.Argument("--data-dir")
 	if _, err := os.Stat(dir); !ok {
@@ -140,6 +140,8 @@ func fileWith(dir, text string) (found string) {
 	return found
 }
 
+var onlyLeasesAreGone = regexp.MustCompile(`(?m)^Error: cannot be restored: its lease[^;\n]*(; and \d+ more)?$`)
+
 func (w *world) undoAny() { w.undo(w.anyMoment(), w.coin()) }
 
 func (w *world) undo(to moment, deletesNew bool) bool {
@@ -149,7 +151,10 @@ func (w *world) undo(to moment, deletesNew bool) bool {
 	}
 	output, ok := w.order(order...)
 	w.outcome("undo", to, output, ok)
-	if then := to.versions[0].state.under("key /app/"); ok {
+	// Keys whose leases are gone make it fail, after it has written all others.
+	lacksLeases := onlyLeasesAreGone.MatchString(output) && !strings.Contains(output, "\nleft ")
+	if ok = ok || lacksLeases; ok {
+		then := to.versions[0].state.under("key /app/")
 		w.record(func(s state) {
 			for name := range s.under("key /app/").differing(then) {
 				switch content := then[name]; {

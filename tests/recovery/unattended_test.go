@@ -20,7 +20,7 @@ func (w *world) startRestored(to moment, history string) (*members.Member, bool)
 	w.cleanups = append(w.cleanups, (&members.Cluster{Members: []*members.Member{m}}).End)
 	m.Arguments = slices.Concat(m.Arguments, w.backup, []string{
 		"--members=restored=" + m.PeerURL(), "--join-token-file=" + w.asked.Argument("--join-token-file"),
-		"--restore=" + cmp.Or(to.text, "latest"), "--restore-history=" + history,
+		"--restore=" + cmp.Or(to.text, "latest"), "--restore-history=" + history, "--encrypt-with=none",
 	})
 	check(m.Start())
 	serves := func() bool { return m.Logged(members.ReadyLine) > 0 }

@@ -326,9 +326,9 @@ fn check_order(history: &HistoryData, revisions: &EventLog) -> CheckResult {
     check_monotonic_reads(history)
 }
 
-/// Checks that reads from one member are monotonic between restarts.
+/// Checks that reads from one member are monotonic, also across its restarts and replacements.
 fn check_monotonic_reads(history: &HistoryData) -> CheckResult {
-    let mut by_member: BTreeMap<(usize, u64), Vec<_>> = BTreeMap::new();
+    let mut by_member: BTreeMap<usize, Vec<_>> = BTreeMap::new();
     for read in &history.reads {
         by_member.entry(read.member).or_default().push(read);
     }

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -42,8 +42,6 @@ const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
 pub(crate) struct ClientContext {
     pub roles: Roles,
     pub endpoints: [Endpoint; MEMBERS],
-    /// Start count of each member.
-    pub starts: Arc<[AtomicU64; MEMBERS]>,
     pub history: History,
     /// Set when clients must stop issuing requests.
     pub stopping: Arc<AtomicBool>,
@@ -127,7 +125,6 @@ impl ClientContext {
         request: RangeRequest,
         freshness: Freshness,
     ) -> Option<i64> {
-        let start = self.starts[member].load(Ordering::Relaxed);
         let invoked = self.history.now();
         let reply = self.call(member, Request::Range(request.clone(), freshness)).await;
         let completed = self.history.now();
@@ -136,7 +133,6 @@ impl ClientContext {
             let count = response.count;
             format!("m{} read {freshness:?} -> {count} at {revision}", member + 1)
         });
-        let member = (member, start);
         let read = Read { request, freshness, member, invoked, completed, response, revision };
         self.history.lock().reads.push(read);
         Some(revision)

@@ -10,11 +10,13 @@ use std::{
 use base::{
     proto::{
         etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
-            PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-            WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+            AuthRoleAddRequest, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse,
+            LeaseGrantRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
+            TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+            watch_request::RequestUnion,
         },
         read_mode::{ReadMode, ReadModeSet},
+        region::RegionsConfigureRequest,
         throughput::{Budgets, BudgetsSet},
     },
     types::{LeaseId, MemberId, Revision},
@@ -34,6 +36,8 @@ pub(crate) enum Request {
     Delete(DeleteRangeRequest),
     Txn(TxnRequest),
     Range(RangeRequest, Freshness),
+    /// Changes the auth revision.
+    AddRole(String),
     Compact(i64),
     Grant(LeaseGrantRequest),
     KeepAlive(LeaseId),
@@ -46,6 +50,7 @@ pub(crate) enum Request {
     /// Sets the initial rate limits.
     SetBudgets(Budgets),
     SetReadMode(ReadMode),
+    ConfigureRegions(RegionsConfigureRequest),
     /// Drops the call at its n-th pending poll, as if the client had disconnected.
     Cancelled(u32, Box<Request>),
     /// A call of a client that follows redirections, with the time until its deadline.
@@ -72,6 +77,7 @@ pub(crate) enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub revision: i64,
+    pub auth_revision: u64,
     pub leases: usize,
     /// Number of proposals with a registered waiter.
     pub proposals: usize,
@@ -167,11 +173,27 @@ impl Endpoint {
     }
 }
 
-/// Serves requests on the member's runtime, one task each. A witness rejects all requests.
+impl Request {
+    /// Returns whether the member may answer from its store without asking the leader.
+    fn is_local_read(&self) -> bool {
+        match self {
+            Request::Range(_, freshness) => *freshness != Freshness::Linearizable,
+            Request::Watch(_) => true,
+            Request::Cancelled(_, request) | Request::Redirectable(_, request) => {
+                request.is_local_read()
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Serves requests on the member's runtime, one task each. A witness rejects all requests, and a
+/// member that has not caught up rejects local reads.
 pub(crate) async fn serve(node: Node, mut requests: Requests) {
     let redirector = Redirector::new(node.status.health().clone());
     while let Some((request, tx)) = requests.rx.recv().await {
-        if node.status.serving_mode() == ServingMode::Witness {
+        let is_early = request.is_local_read() && !node.status.has_caught_up();
+        if is_early || node.status.serving_mode() == ServingMode::Witness {
             let _ = tx.send(Err(CallError::Closed));
             continue;
         }
@@ -230,12 +252,20 @@ async fn handle(
             node.admin.set_read_mode(ReadModeSet { mode: mode.into() }).await?;
             Reply::Done
         }
+        Request::ConfigureRegions(request) => {
+            node.regions.configure(&PresentedCredentials::default(), &request).await?;
+            Reply::Done
+        }
         Request::Put(put) => Reply::Put(node.proposer.propose(&caller, put).await?),
         Request::Delete(delete) => Reply::Delete(node.proposer.propose(&caller, delete).await?),
         Request::Txn(txn) => Reply::Txn(node.proposer.propose(&caller, txn).await?),
         Request::Range(range, freshness) => {
             let view = node.reader.view(freshness).await?;
             Reply::Range(view.keys().range(&range)?, view.keys().revision().get())
+        }
+        Request::AddRole(name) => {
+            node.proposer.propose(&caller, AuthRoleAddRequest { name }).await?;
+            Reply::Done
         }
         Request::Compact(revision) => {
             let compact = CompactionRequest { revision, physical: false };
@@ -273,7 +303,8 @@ async fn summarize(node: &Node, revision: i64) -> Result<Summary, node::Error> {
     }
     let leases = view.leases()?.len();
     let proposals = node.proposer.pending();
-    Ok(Summary { revision: current, leases, proposals, hash, dangling_versions })
+    let auth_revision = view.auth()?.revision;
+    Ok(Summary { revision: current, auth_revision, leases, proposals, hash, dangling_versions })
 }
 
 /// Counts the index rows in excess of the revisions. A compaction removes the former first.

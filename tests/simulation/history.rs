@@ -46,8 +46,8 @@ pub(crate) enum Outcome {
 pub(crate) struct Read {
     pub request: RangeRequest,
     pub freshness: Freshness,
-    /// Member index and its start count.
-    pub member: (usize, u64),
+    /// Index of the machine that served the read.
+    pub member: usize,
     pub invoked: Timestamp,
     pub completed: Timestamp,
     pub response: RangeResponse,

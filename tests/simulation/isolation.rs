@@ -34,6 +34,8 @@ impl Fixture {
         world.stop_faults();
         let leader = world.wait_for_leader();
         let follower = (leader + 1) % MEMBERS;
+        // The follower catches up, and the read index of that ages beyond the bounds under test.
+        world.advance(2000);
         Fixture { world, leader, follower }
     }
 
@@ -85,7 +87,7 @@ fn partitioned_member_honors_consistency_levels() {
     for seed in 1..=10 {
         let mut fixture = Fixture::new(seed);
         let first = fixture.write("one");
-        // Staleness is unknown at first, so the first bounded read waits for a read index.
+        // The first bounded read waits for a read index.
         let (outcome, took) = fixture.read(within(Some(1000), None));
         assert_eq!(outcome, Ok(first));
         assert!(took <= 200, "{took} ms");

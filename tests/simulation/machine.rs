@@ -91,6 +91,8 @@ pub(crate) struct Machine {
     /// Step until which the member is paused.
     pub paused_until: Option<u64>,
     pub settings: Settings,
+    /// The value of `--region`.
+    pub region: String,
     /// Heartbeat interval for the next start; `None` to derive it from round trips.
     pub heartbeat: Option<Duration>,
     /// Newest format supported by the binary used for the next start.
@@ -173,6 +175,7 @@ impl Machine {
                 scrub_interval: Duration::ZERO,
                 ..Settings::default()
             },
+            region: String::new(),
             heartbeat: Some(HEARTBEAT),
             max_format: Format::FIRST,
             stored_format: Arc::default(),
@@ -249,7 +252,11 @@ impl Machine {
             epoch: self.rng.random(),
             name: host(self.index),
             client_urls: vec![format!("http://{}:2379", host(self.index))],
-            labels: Labels { role: self.role.into(), ..Labels::default() },
+            labels: Labels {
+                role: self.role.into(),
+                region: self.region.clone(),
+                ..Labels::default()
+            },
             initial_members: members.collect(),
             timing: self.heartbeat.map_or(TimingPolicy::Measured, |heartbeat| {
                 TimingPolicy::Preferred(Timing { heartbeat, election: heartbeat * 10 })
@@ -263,6 +270,8 @@ impl Machine {
             log: log_options(),
             files,
             state_dir: Some(self.state_dir()),
+            had_store: false,
+            is_log_converted: false,
             workers: self.disk_delays.workers(),
             network,
             clocks: self.clock.clone(),
@@ -320,7 +329,14 @@ impl Machine {
     /// Returns the applied index.
     pub(crate) fn applied(&self) -> Option<u64> {
         let state = self.process.as_ref()?.state.lock().unwrap();
-        Some(state.running.as_ref()?.node.status.current().applied_index)
+        Some(state.running.as_ref()?.node.status.applied_index())
+    }
+
+    /// Returns the applied index, if the member serves its store to clients.
+    pub(crate) fn served_index(&self) -> Option<u64> {
+        let state = self.process.as_ref()?.state.lock().unwrap();
+        let status = &state.running.as_ref()?.node.status;
+        status.has_caught_up().then(|| status.applied_index())
     }
 
     /// Returns the read mode if the member can use it.
@@ -433,7 +449,8 @@ impl Drop for Machine {
 
 pub(crate) fn log_options() -> raft_log::Options {
     // Small, to exercise segment rotation and reads from disk.
-    raft_log::Options::new("/log", 16 << 10, 4 << 10)
+    let options = raft_log::Options::new("/log", 16 << 10, 4 << 10);
+    raft_log::Options { marker_dir: Some("/".into()), ..options }
 }
 
 /// Periodically requires the newest format on the leader, as a client using a new feature would.

@@ -36,7 +36,7 @@ impl PeerFilter for AllowAll {
         Ok(())
     }
 
-    fn on_refused(&self, by: MemberId, refusal: &Refusal) {
+    fn on_refused(&self, by: MemberId, _: u64, refusal: &Refusal) {
         panic!("rejected by {by}: {refusal}");
     }
 }

@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use base::proto::{command::command::Operation, etcdserverpb::RangeRequest, read_mode::ReadMode};
+use base::proto::{
+    command::command::Operation,
+    etcdserverpb::RangeRequest,
+    read_mode::ReadMode,
+    region::{Location, RegionsConfigureRequest},
+};
 use node::Freshness;
 use tokio::time::sleep;
 
@@ -10,7 +15,7 @@ use super::{
     clients::put,
     endpoint::Request,
     history::{History, Outcome},
-    machine::{Bug, VOTERS, id},
+    machine::{Bug, Crash, ELECTION, VOTERS, id},
     nemesis::links_of,
     world::World,
 };
@@ -62,6 +67,34 @@ fn lost_region_is_replaced_within_a_second() {
     let gaps = [1, 2].map(|seed| write_gap(&mut regions(seed)));
     eprintln!("{gaps:?} ms");
     assert!(gaps.iter().all(|gap| *gap < 1000), "{gaps:?} ms");
+}
+
+#[test]
+fn another_region_takes_over_only_with_automatic_failover() {
+    for is_automatic in [false, true] {
+        let mut world = World::new(1, VOTERS, Bug::None, History::default());
+        let locations = Vec::from_iter((0..3).map(|member| {
+            let location_name = format!("region{member}");
+            world.machine(member).region.clone_from(&location_name);
+            Location { location_name, failover_priority: member as u32, offline: false }
+        }));
+        world.set_fixed_latency(2);
+        world.start();
+        world.advance(3000);
+        let enable_automatic_failover = Some(is_automatic);
+        let policy =
+            RegionsConfigureRequest { locations, enable_automatic_failover, failback: None };
+        let ctx = world.ctx();
+        world
+            .block_on(async move { ctx.call(0, Request::ConfigureRegions(policy)).await.unwrap() });
+        world.advance(1000);
+        assert_eq!(world.leader(), Some(0));
+
+        let down_ms = 20 * ELECTION.as_millis() as u64;
+        world.crash(0, Crash::Kill, down_ms + 1);
+        world.advance(down_ms);
+        assert_eq!(world.leader().is_some(), is_automatic);
+    }
 }
 
 /// Returns how many messages an idle cluster with the default timing sends per second.
@@ -119,7 +152,7 @@ fn slowest(world: &mut World, mode: ReadMode) -> ([u64; 3], u64) {
     let mut history = history.lock();
     let mut reads = [0; 3];
     for read in history.reads.drain(..) {
-        reads[read.member.0] = reads[read.member.0].max(read.completed.ms - read.invoked.ms);
+        reads[read.member] = reads[read.member].max(read.completed.ms - read.invoked.ms);
     }
     let write = history.writes.drain(..).map(|w| w.completed.ms - w.invoked.ms).max().unwrap();
     eprintln!("{mode:?}: reads {reads:?} ms, writes {write} ms");

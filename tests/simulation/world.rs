@@ -5,13 +5,14 @@ pub(crate) mod join;
 pub(crate) mod liveness;
 mod rate_limit;
 mod read_modes;
+mod restarts;
 mod upgrades;
 
 use std::{
     collections::BTreeMap,
     fmt,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -127,6 +128,8 @@ pub(crate) struct World {
     timings: [Option<(u64, Timing)>; MEMBERS],
     /// Observed `(term, leader)` pairs, with the leader's crash count at the time.
     leaders: BTreeMap<(u64, MemberId), u64>,
+    /// The highest applied index at which each member has served clients, in any of its processes.
+    served: BTreeMap<MemberId, u64>,
     coverage: Coverage,
 }
 
@@ -171,7 +174,6 @@ impl World {
         let ctx = clients::ClientContext {
             roles,
             endpoints: std::array::from_fn(|index| machines[index].endpoint.clone()),
-            starts: Arc::default(),
             history,
             stopping: Arc::default(),
             cancel_rng: None,
@@ -193,6 +195,7 @@ impl World {
             versions: &[upgrades::OLDER],
             timings: [None; MEMBERS],
             leaders: BTreeMap::new(),
+            served: BTreeMap::new(),
             coverage: Coverage::default(),
         }
     }
@@ -397,6 +400,7 @@ impl World {
                 return Err(format!("m{leader} was elected twice in term {term}"));
             }
         }
+        self.observe_served(index)?;
         self.observe_timing(index);
         let Some(reason) = self.machines[index].exit_reason() else { return Ok(()) };
         if !self.machines[index].is_failing {
@@ -426,7 +430,6 @@ impl World {
             Action::Start(index) => {
                 if !self.machines[index].is_up() {
                     self.trace(format!("m{} starts", index + 1));
-                    self.ctx.starts[index].fetch_add(1, Ordering::Relaxed);
                     let heartbeat = self.heartbeats.choose(&mut self.rng).copied();
                     self.machines[index].heartbeat = heartbeat.map(Duration::from_millis);
                     self.choose_version(index);

@@ -14,7 +14,7 @@ pub(crate) const BASE: &[(&str, &str)] = &[
     ("dependency", "proto"),
     ("text_encoding", ""),
     ("small_file", "text_encoding"),
-    ("kubernetes", ""),
+    ("kubernetes", "proto"),
     ("fs", ""),
     ("encryption", "fs"),
     ("tls", "fs small_file proto dependency"),
@@ -26,7 +26,7 @@ pub(crate) const BASE: &[(&str, &str)] = &[
     ("health", "types proto"),
     ("data_dir", "fs encryption types proto permissions"),
     ("network", "fs proto tls permissions dependency"),
-    ("tool", "fs network proto tls duration secrets small_file"),
+    ("tool", "fs network proto tls duration secrets small_file kubernetes"),
 ];
 
 /// The tables do not import each other.

@@ -83,7 +83,8 @@ encryption:
   keySecret: ""
   # The socket of a KMS v2 plugin in extraContainers, such as unix:///kms/socket.
   kms: ""
-  # The source of the master key: auto (the KMS if set), key-file, kms, or none to decrypt.
+  # The source of the master key: auto (the KMS if set), key-file, kms, or none to decrypt. The backup of
+  # an encrypted cluster is restored only with `enabled`, or in plaintext with none.
   with: auto
 
 backup:

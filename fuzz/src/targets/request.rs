@@ -230,7 +230,7 @@ async fn serve_extensions(path: &str, call: Call) -> Outcome {
         ("Clusters", "Delete") => call.plain::<ClustersDeleteRequest>().await,
         ("Throughput", "Show") => call.plain::<ThroughputShowRequest>().await,
         ("Throughput", "Set") => call.plain::<BudgetsSet>().await,
-        ("Care", "Status") => call.plain::<CareStatusRequest>().await,
+        ("Care", "Status" | "CheckClocks") => call.plain::<CareStatusRequest>().await,
         ("Care", "Resolve") => call.plain::<ResolveRequest>().await,
         ("Care", "Moment") => call.plain::<MomentRequest>().await,
         ("Care", "History") => call.plain::<HistoryRequest>().await,

@@ -11,10 +11,6 @@ use super::{
 };
 use crate::history::{History, Kind, MemberIndex, Nanos, Op, Process};
 
-/// Name fragments of faults that restart a member. It may come back with a lower applied index,
-/// which serializable reads are allowed to expose.
-const RESTARTS: &[&str] = &["kill", "power", "stop", "disk", "corrupt", "rolling", "member"];
-
 /// One client's view of one key.
 #[derive(Default)]
 struct View<'a> {
@@ -88,19 +84,13 @@ struct LocalRead {
     revision: i64,
 }
 
-/// Checks that serializable read revisions never decrease on one connection. The replay checker
-/// verifies the values.
+/// Checks that the revisions of one client's serializable reads from one member never decrease,
+/// even if that member restarts or is replaced. The replay checker verifies the values.
 pub fn check_serializable(history: &History) -> CheckResult {
     let mut findings = Findings::new("serializable");
     let mut last: BTreeMap<(Process, MemberIndex), (LocalRead, &Op)> = BTreeMap::new();
-    let mut restarts = 0;
     for op in by_start(&history.ops) {
-        let connection = (op.process, op.member);
-        if op.kind != Kind::Ok {
-            last.remove(&connection); // the client may have reconnected
-            continue;
-        }
-        if op.f != "read" {
+        if op.kind != Kind::Ok || op.f != "read" {
             continue;
         }
         let Some(read) = findings.result::<LocalRead>(op) else { continue };
@@ -108,27 +98,14 @@ pub fn check_serializable(history: &History) -> CheckResult {
         findings.ensure(read.modified <= read.revision, || {
             format!("mod revision is in the future: {}", show(op))
         });
-        if let Some((before, earlier)) = last.insert(connection, (read, op))
+        if let Some((before, earlier)) = last.insert((op.process, op.member), (read, op))
             && before.revision > read.revision
         {
-            if may_have_restarted(history, earlier, op) {
-                restarts += 1;
-            } else {
-                let (earlier, op) = (show(earlier), show(op));
-                findings.violated(format!("non-monotonic read:\n  {earlier}\n  {op}"));
-            }
+            let (earlier, op) = (show(earlier), show(op));
+            findings.violated(format!("non-monotonic read:\n  {earlier}\n  {op}"));
         }
     }
-    findings.note(format!("{restarts} regressions after a member restart"));
     findings.finish()
-}
-
-fn may_have_restarted(history: &History, earlier: &Op, later: &Op) -> bool {
-    history.faults.iter().any(|fault| {
-        let is_hit = fault.members.is_empty() || fault.members.contains(&later.member);
-        let is_between = fault.began <= later.ended && fault.ended >= earlier.began;
-        is_hit && is_between && RESTARTS.iter().any(|word| fault.name.contains(word))
-    })
 }
 
 #[cfg(test)]
@@ -233,15 +210,10 @@ mod tests {
     }
 
     #[test]
-    fn regression_is_allowed_after_restart_but_not_pause() {
+    fn regression_is_a_violation_after_a_restart_too() {
         let reconnect = vec![local(3, 5), fail("read", json!(null)).on("s1"), local(3, 4)];
-        valid(check_serializable(&sequence(reconnect)));
-        let mut history = sequence(vec![local(3, 5), local(3, 4)]);
+        let mut history = sequence(reconnect);
         history.faults = vec![fault("kill", &[0], 7, 10)];
-        valid(check_serializable(&history));
-        history.faults = vec![fault("kill", &[1], 7, 10), fault("pause", &[0], 7, 10)];
-        violated(check_serializable(&history), "non-monotonic");
-        history.faults = vec![fault("kill", &[0], 17, 20)];
         violated(check_serializable(&history), "non-monotonic");
     }
 }

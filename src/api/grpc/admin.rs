@@ -1,6 +1,8 @@
 //! The `orrery.Care` admin service: member and backup status, point-in-time lookup, key history,
 //! the wanted members, capacity, the read mode, auditing and key rotation.
 
+use std::sync::Arc;
+
 use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials, header::Header};
@@ -18,19 +20,37 @@ use base::{
     },
     types::KeyRange,
 };
-use member::Node;
-use node::Freshness;
+use member::{Admin, Node};
+use node::{Freshness, uncancelled};
 
 pub(crate) struct AdminService {
-    admin: std::sync::Arc<member::Admin>,
+    admin: Arc<Admin>,
+    router: migration::RequestRouter,
     admission: member::Admission,
     header: Header,
 }
 
 pub(crate) fn service(node: &Node, header: &Header) -> CareServer<AdminService> {
     let (admin, admission) = (node.admin.clone(), node.admission.clone());
-    let service = AdminService { admin, admission, header: header.clone() };
+    let service =
+        AdminService { admin, router: node.router.clone(), admission, header: header.clone() };
     CareServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
+}
+
+impl AdminService {
+    /// Changes a setting even if the client gives up. The first change activates a format, which
+    /// prevents a rollback and so must not remain as the only effect.
+    async fn change<Q, A, F>(
+        &self,
+        req: Request<Q>,
+        change: impl FnOnce(Arc<Admin>, Q) -> F,
+    ) -> RpcResult<A>
+    where
+        A: Send + 'static,
+        F: Future<Output = Result<A, node::Error>> + Send + 'static,
+    {
+        Ok(Response::new(uncancelled(change(self.admin.clone(), req.into_inner())).await?))
+    }
 }
 
 impl care_server::Care for AdminService {
@@ -49,26 +69,32 @@ impl care_server::Care for AdminService {
     }
 
     async fn set_members(&self, req: Request<SetMembersRequest>) -> RpcResult<SetMembersResponse> {
-        Ok(Response::new(self.admin.set_members(req.into_inner()).await?))
+        self.change(req, |admin, req| async move { admin.set_members(req).await }).await
     }
 
     async fn blame(&self, req: Request<BlameRequest>) -> RpcResult<BlameResponse> {
+        self.router.check_readable()?;
         Ok(Response::new(self.admin.blame(req.into_inner(), Freshness::Linearizable).await?))
     }
 
     async fn set_audit(&self, req: Request<AuditSet>) -> RpcResult<AuditSet> {
-        Ok(Response::new(self.admin.set_audit(req.into_inner()).await?))
+        self.change(req, |admin, req| async move { admin.set_audit(req).await }).await
     }
 
     async fn set_capacity(
         &self,
         req: Request<SetCapacityRequest>,
     ) -> RpcResult<SetCapacityResponse> {
-        Ok(Response::new(self.admin.set_capacity(req.into_inner()).await?))
+        self.change(req, |admin, req| async move { admin.set_capacity(req).await }).await
     }
 
     async fn set_read_mode(&self, req: Request<ReadModeSet>) -> RpcResult<ReadModeSet> {
-        Ok(Response::new(self.admin.set_read_mode(req.into_inner()).await?))
+        self.change(req, |admin, req| async move { admin.set_read_mode(req).await }).await
+    }
+
+    async fn check_clocks(&self, _: Request<CareStatusRequest>) -> RpcResult<CareStatusResponse> {
+        let (members, header) = (self.admin.check_clocks().await, self.header.without_revision());
+        Ok(Response::new(CareStatusResponse { header, members, ..Default::default() }))
     }
 
     async fn rotate_keys(&self, _: Request<RotateKeysRequest>) -> RpcResult<RotateKeysResponse> {
@@ -76,6 +102,7 @@ impl care_server::Care for AdminService {
     }
 
     async fn history(&self, req: Request<HistoryRequest>) -> RpcResult<HistoryResponse> {
+        self.router.check_readable()?;
         let key = KeyRange::One(req.get_ref().key.clone());
         self.admission.note_read(&credentials::extract(&req), key).await;
         Ok(Response::new(self.admin.history(req.into_inner(), Freshness::Linearizable).await?))

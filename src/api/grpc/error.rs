@@ -9,11 +9,15 @@ pub(crate) enum RpcError {
     Witness,
     /// This member's keys differ from those of a majority of voters.
     Diverged,
-    /// This member has not received its cluster's data yet.
+    /// This process has not caught up with a quorum yet.
     Starting,
+    /// No quorum has confirmed that a snapshot would have all acknowledged writes.
+    SnapshotUnconfirmed,
     /// This member is degraded, and the client should use another one.
     Redirected,
     ClientApiVersion,
+    /// Since a stream was opened, authentication was enabled, or its user or password has changed.
+    CredentialsRevoked,
     Stopped,
     MessageTooLarge {
         size: usize,

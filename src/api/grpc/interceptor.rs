@@ -8,7 +8,11 @@ mod read_ahead;
 mod request;
 mod response;
 
-use std::{future::pending, pin::Pin, sync::Arc};
+use std::{
+    future::pending,
+    pin::{Pin, pin},
+    sync::Arc,
+};
 
 use axum::{
     extract::{Request, State},
@@ -30,9 +34,9 @@ use crate::grpc::{
     method::{self, Access, Method},
     readiness::Readiness,
     redirect::{RedirectScope, Redirection, StreamEnd, redirected},
-    require_leader, stats,
+    require_leader, retry, stats,
 };
-use node::{PresentedCredentials, RequiredRole};
+use node::{PresentedCredentials, RequiredRole, observe};
 use settings::Settings;
 
 /// Rejects a caller that lacks the role that an RPC requires.
@@ -107,18 +111,25 @@ impl Interceptor {
             Err(err) => return call.respond(Status::from(err).into_http(), None),
         };
         let handler = async { encoding.compress(self.serve(index, encoding, request, next).await) };
-        let response = or_abort(&mut abort, handler).await;
+        let response = or_abort(method, &mut abort, handler).await;
         // A unary response is never aborted once it has started.
         call.respond(response, abort.filter(|_| method.kind.is_stream()))
     }
 
+    /// Returns the scope that tracks the effects of a call whose client may repeat it.
     fn redirect_scope(
         &self,
         index: usize,
         headers: &HeaderMap,
         extensions: &http::Extensions,
     ) -> Option<RedirectScope> {
-        self.redirection.as_ref()?.scope(&method::ALL[index], headers, extensions)
+        let method = &method::ALL[index];
+        if method.kind.is_stream() || !retry::is_go_client(headers) {
+            return None;
+        }
+        let redirectable =
+            self.redirection.as_ref().and_then(|r| r.scope(method, headers, extensions));
+        Some(redirectable.unwrap_or_default())
     }
 
     /// Makes the method's name available to audit events.
@@ -192,9 +203,8 @@ impl Interceptor {
         }
         let remote = credentials::remote(request.extensions());
         let log = stats::RequestLog::start((method.service, method.name), remote);
-        let response = self.run(method, request, next).await;
-        log.end(self.settings.warning_unary_request_duration);
-        response
+        let slow = self.settings.warning_unary_request_duration;
+        observe(pin!(self.run(method, request, next)), |_| log.end(slow)).await
     }
 
     /// Returns the abort signal, or `None` for a short-lived RPC without a deadline.
@@ -223,16 +233,26 @@ impl Interceptor {
     }
 }
 
-/// Awaits `handler`, or returns an error response if `abort` fires first.
+/// Awaits `handler`, or returns an error response if `abort` fires first. Must run in the call's
+/// [`RedirectScope`], so that no client repeats an effect.
 async fn or_abort(
+    method: &Method,
     abort: &mut Option<AbortSignal>,
     handler: impl Future<Output = Response>,
 ) -> Response {
-    tokio::select! {
-        biased;
-        response = handler => response,
-        Some(err) = OptionFuture::from(abort.as_mut()) => Status::from(err).into_http(),
-    }
+    let status = {
+        let response = tokio::select! {
+            biased;
+            response = handler => response,
+            Some(err) = OptionFuture::from(abort.as_mut()) => Status::from(err).into_http(),
+        };
+        let Some(status) = retry::unsafe_status(method, response.headers()) else {
+            return response;
+        };
+        status
+    };
+    // Boxed to keep the future of every call small.
+    Box::pin(retry::replace(method, status)).await
 }
 
 async fn or_pending(future: Option<impl Future<Output = ()>>) {

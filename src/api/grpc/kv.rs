@@ -38,7 +38,7 @@ use base::{
 };
 use member::{Admission, Permit};
 use migration::RequestRouter;
-use node::{Error, Freshness, PresentedCredentials, ReadView, Reader, spans};
+use node::{Error, Freshness, PresentedCredentials, ReadView, Reader, observe, spans};
 use settings::Settings;
 use state_machine::View;
 use store::{
@@ -189,11 +189,8 @@ impl Kv {
         required: &ReadRequirement,
         read: fn(View, &RangeRequest) -> Result<T, mvcc::Error>,
     ) -> Result<(T, ReadMetadata), Status> {
-        let start = Instant::now();
-        let read = self.read_fresh(creds, range, required, read).await;
-        METRICS.reads.record(required.level, read.is_ok());
-        METRICS.operations.observe_request(RequestKind::Range, read.is_ok(), start.elapsed());
-        read
+        let read = pin!(self.read_fresh(creds, range, required, read));
+        observe(read, record_read(RequestKind::Range, required)).await
     }
 
     async fn read_fresh<T: Send + 'static>(
@@ -210,15 +207,18 @@ impl Kv {
         self.admission.check(creds, &view, |authz| authz.range(&range)).await?;
         let permit = large_response::sort_permit(large_response::sorts_by_value(&range)).await;
         let start = Instant::now();
-        let read = if range.range_end.is_empty() {
-            self.point_reads.run(move || read(view, &range)).await
-        } else {
+        let read = pin!(async move {
+            if range.range_end.is_empty() {
+                return self.point_reads.run(move || read(view, &range)).await;
+            }
             let _guard = view.keys().snapshot().cancel_on_drop();
             offload::holding(permit, move || read(view, &range)).await
-        };
-        METRICS.keys.ranges.inc();
-        METRICS.operations.observe_range(read.is_ok(), start.elapsed());
-        read.map(|read| (read, meta))
+        });
+        let read = observe(read, |read| {
+            METRICS.keys.ranges.inc();
+            METRICS.operations.observe_range(read.is_some_and(Result::is_ok), start.elapsed());
+        });
+        read.await.map(|read| (read, meta))
     }
 
     async fn read_txn(
@@ -227,10 +227,8 @@ impl Kv {
         txn: TxnRequest,
         required: &ReadRequirement,
     ) -> Result<(PagedRead<TxnResponse>, ReadMetadata), Status> {
-        let start = Instant::now();
-        let read = self.read_txn_fresh(creds, txn, required).await;
-        METRICS.reads.record(required.level, read.is_ok());
-        METRICS.operations.observe_request(RequestKind::ReadonlyTxn, read.is_ok(), start.elapsed());
+        let read = pin!(self.read_txn_fresh(creds, txn, required));
+        let read = observe(read, record_read(RequestKind::ReadonlyTxn, required)).await;
         let ranges = read.as_ref().map_or(0, |(read, _)| read.response.responses.len() as u64);
         METRICS.keys.ranges.inc_by(ranges);
         read
@@ -255,6 +253,19 @@ impl Kv {
             offload::holding(permit, move || large_response::read_txn(view, &txn)).await
         };
         read.map(|read| (read, meta))
+    }
+}
+
+/// Returns a function that records the outcome of a read that starts now.
+fn record_read<T>(
+    kind: RequestKind,
+    required: &ReadRequirement,
+) -> impl FnOnce(Option<&Result<T, Status>>) + use<T> {
+    let (start, level) = (Instant::now(), required.level);
+    move |read| {
+        let is_ok = read.is_some_and(Result::is_ok);
+        METRICS.reads.record(level, is_ok);
+        METRICS.operations.observe_request(kind, is_ok, start.elapsed());
     }
 }
 

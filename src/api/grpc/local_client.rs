@@ -18,6 +18,7 @@ use base::{
         lease_server::Lease as _,
     },
     rate_limit::cost::Units,
+    types::KeyRange,
 };
 use member::{Node, Permit};
 use node::{WatchHub, WatchSession};
@@ -111,11 +112,15 @@ impl Client {
         self.services.0.hub.watch(create)
     }
 
+    /// Authenticates the caller for a stream.
+    pub(crate) async fn read_access(&self) -> Result<node::ReadAccess, node::Error> {
+        self.kv().admission.read_access(&super::credentials::extract(&self.request(()))).await
+    }
+
     /// Tells the audit log that the caller observes `keys`, until the result is dropped.
-    pub(crate) async fn note_observer(&self, keys: RangeRequest) -> Option<node::AuditedWatch> {
+    pub(crate) async fn note_observer(&self, keys: &KeyRange) -> Option<node::AuditedWatch> {
         let creds = super::credentials::extract(&self.request(()));
-        let range = base::types::KeyRange::from_wire(keys.key, keys.range_end);
-        self.kv().admission.note_watch(&creds, "Observe", &range).await
+        self.kv().admission.note_watch(&creds, "Observe", keys).await
     }
 
     /// Fills in a header, except for its revision.

@@ -1,15 +1,14 @@
 //! The Maintenance service.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use crate::grpc::{
-    RpcResult, credentials, downgrade::downgrade, header::Header, metrics::Proposals,
-    offload::offload, snapshot, version,
+    RpcResult, credentials, downgrade::downgrade, error::RpcError, header::Header,
+    metrics::Proposals, offload::offload, snapshot, version,
 };
 use base::{
     proto::etcdserverpb::{
@@ -22,11 +21,17 @@ use base::{
     types::{MemberId, Revision, Version},
 };
 use member::{Admission, Membership, Node, StatusHandle};
-use node::{Downgrades, Error, Freshness, Quota, Reader, RequiredRole, SnapshotExporter};
+use node::{
+    Downgrades, Error, Freshness, Quota, Reader, RequiredRole, SnapshotExporter, redirect,
+    uncancelled,
+};
 use store::alarm::{Alarm, Kind};
 
-/// Maximum time that Snapshot waits for previously acknowledged writes to be applied.
-const CATCH_UP_MAX: Duration = Duration::from_secs(3);
+/// The request header that asks for a snapshot of the member's own state, without a quorum.
+pub const ALLOW_STALE_HEADER: &str = "x-allow-stale";
+
+/// With that header, root's `NAME:PASSWORD`, because no token can be issued without a quorum.
+pub const LOGIN_HEADER: &str = "x-login-bin";
 
 pub(crate) struct Maintenance {
     status: StatusHandle,
@@ -78,6 +83,7 @@ impl maintenance_server::Maintenance for Maintenance {
 
     /// The response has no header, as in etcd.
     async fn move_leader(&self, req: Request<MoveLeaderRequest>) -> RpcResult<MoveLeaderResponse> {
+        redirect::begin_effect();
         self.membership.move_leader(MemberId(req.into_inner().target_id)).await?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
@@ -113,8 +119,14 @@ impl maintenance_server::Maintenance for Maintenance {
     /// The response has no header, as in etcd.
     async fn defragment(&self, _: Request<DefragmentRequest>) -> RpcResult<DefragmentResponse> {
         info!("starting defragment");
-        self.quota.defragment().await.inspect_err(|error| warn!(%error, "failed to defragment"))?;
-        info!("finished defragment");
+        let quota = self.quota.clone();
+        // It often outlasts the client's deadline, and its outcome is logged even then.
+        uncancelled(async move {
+            let done = quota.defragment().await;
+            done.inspect(|()| info!("finished defragment"))
+                .inspect_err(|error| warn!(%error, "failed to defragment"))
+        })
+        .await?;
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
@@ -122,17 +134,30 @@ impl maintenance_server::Maintenance for Maintenance {
     async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
         let view = self.reader.view(Freshness::Any).await?;
         let header = self.header.at(view.keys().revision());
-        let start = Instant::now();
-        let hash = offload(move || Ok(view.checksum()?)).await?;
-        METRICS.keys.hash.observe(start.elapsed());
+        let hash = offload(move || {
+            let start = Instant::now();
+            let hash = view.checksum()?;
+            METRICS.keys.hash.observe(start.elapsed());
+            Ok(hash)
+        })
+        .await?;
         Ok(Response::new(HashResponse { header, hash }))
     }
 
     type SnapshotStream = ReceiverStream<Result<SnapshotResponse, Status>>;
 
-    async fn snapshot(&self, _: Request<SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
-        // Best effort: a snapshot is needed most when there is no quorum.
-        let _ = timeout(CATCH_UP_MAX, self.reader.wait_fresh(Freshness::Linearizable, None)).await;
+    async fn snapshot(&self, req: Request<SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
+        let creds = credentials::extract(&req);
+        if req.metadata().contains_key(ALLOW_STALE_HEADER) {
+            let login = req.metadata().get_bin(LOGIN_HEADER).and_then(|it| it.to_bytes().ok());
+            let login = String::from_utf8_lossy(login.as_deref().unwrap_or_default());
+            let (user, password) = login.split_once(':').unwrap_or_default();
+            self.admission.require_root(&creds, user, password).await?;
+        } else {
+            self.admission.require(&creds, RequiredRole::Root).await?;
+            let confirmed = self.reader.wait_fresh(Freshness::Linearizable, None).await;
+            confirmed.map_err(|_| RpcError::SnapshotUnconfirmed)?;
+        }
         self.router.check_readable()?;
         Ok(Response::new(snapshot::stream(self.exporter.save().await?)))
     }

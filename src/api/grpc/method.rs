@@ -36,6 +36,19 @@ pub(crate) enum Learner {
     Denied,
 }
 
+/// When etcd's Go client repeats a call, as set in its `retry.go` from 3.5 to 3.7.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryPolicy {
+    /// Its retries are off for all streams.
+    Never,
+    /// Its watcher and its lessor reopen their streams themselves.
+    Reopen,
+    /// After the statuses that `retry.rs` lists.
+    NonRepeatable,
+    /// Also after any `Unavailable`.
+    Repeatable,
+}
+
 /// The ways in which RPCs are redirected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RedirectKind {
@@ -89,14 +102,12 @@ impl Method {
         )
     }
 
-    /// Returns whether a member that has never caught up serves the method, for diagnosis and
-    /// recovery.
+    /// Returns whether a member that has not caught up since its start serves the method, for
+    /// diagnosis and recovery. `Status` is not one of them: clients compact and watch at the
+    /// revision in its header.
     pub(crate) fn is_served_while_starting(&self) -> bool {
         let id = (self.service, self.name);
-        matches!(
-            id,
-            (MAINTENANCE, "Status") | (REGIONS, "Show" | "ForceRecover") | (DIAGNOSIS | HEALTH, _)
-        )
+        matches!(id, (REGIONS, "Show" | "ForceRecover") | (DIAGNOSIS | HEALTH, _))
     }
 
     /// Returns whether the method returns data from this member's keys or leases.
@@ -126,10 +137,29 @@ impl Method {
         }
     }
 
+    pub(crate) fn retry_policy(&self) -> RetryPolicy {
+        match (self.service, self.name) {
+            (WATCH, _) | (LEASE, "LeaseKeepAlive") => RetryPolicy::Reopen,
+            _ if self.kind.is_stream() => RetryPolicy::Never,
+            (KV, "Range")
+            | (LEASE, _)
+            | (CLUSTER, "MemberList")
+            | (MAINTENANCE, "Alarm" | "Status" | "Hash" | "HashKV" | "MoveLeader")
+            | (AUTH, "UserList" | "UserGet" | "RoleList" | "RoleGet") => RetryPolicy::Repeatable,
+            _ => RetryPolicy::NonRepeatable,
+        }
+    }
+
+    /// Returns whether the method waits in the queue of a lock or an election.
+    pub(crate) fn waits_in_queue(&self) -> bool {
+        matches!((self.service, self.name), (LOCK, "Lock") | (ELECTION, "Campaign"))
+    }
+
     /// Returns how a degraded member sends the method's callers elsewhere. `None` for methods that
-    /// address one member, administer the cluster, or consist of several writes.
+    /// are not repeated, address one member, administer the cluster, or consist of several writes.
     pub(crate) fn redirection(&self) -> Option<RedirectKind> {
         match (self.service, self.name) {
+            _ if self.retry_policy() == RetryPolicy::Never => None,
             (WATCH, _) => Some(RedirectKind::Watch),
             (LEASE, "LeaseKeepAlive") => Some(RedirectKind::KeepAlive),
             (KV | LEASE | AUTH, _) | (CLUSTER, "MemberList") => Some(RedirectKind::Call),
@@ -139,8 +169,7 @@ impl Method {
 
     /// Returns whether an RPC may block indefinitely, so that shutdown must abort it.
     pub(crate) fn is_long_lived(&self) -> bool {
-        let blocks = matches!((self.service, self.name), (LOCK, "Lock") | (ELECTION, "Campaign"));
-        blocks || self.kind.is_stream()
+        self.waits_in_queue() || self.kind.is_stream()
     }
 }
 
@@ -190,7 +219,8 @@ pub const ALL: &[Method] = &[
     method(MAINTENANCE, "Defragment", Kind::Unary, ROOT).on_learner(Learner::Allowed),
     method(MAINTENANCE, "Hash", Kind::Unary, ROOT),
     method(MAINTENANCE, "HashKV", Kind::Unary, ROOT),
-    method(MAINTENANCE, "Snapshot", Kind::ServerStream, ROOT).on_learner(Learner::Allowed),
+    method(MAINTENANCE, "Snapshot", Kind::ServerStream, Access::Dynamic)
+        .on_learner(Learner::Allowed),
     method(MAINTENANCE, "MoveLeader", Kind::Unary, ROOT),
     method(MAINTENANCE, "Downgrade", Kind::Unary, LINEARIZABLE_ROOT),
     method(AUTH, "AuthEnable", Kind::Unary, Access::Dynamic),
@@ -241,6 +271,7 @@ pub const ALL: &[Method] = &[
     method(CARE, "RotateKeys", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "SetCapacity", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "SetReadMode", Kind::Unary, LINEARIZABLE_ROOT),
+    method(CARE, "CheckClocks", Kind::Unary, LINEARIZABLE_ROOT),
     method(DIAGNOSIS, "Diagnose", Kind::Unary, Access::Dynamic).on_learner(Learner::Allowed),
     method(HEALTH, "Check", Kind::Unary, Access::Open).on_learner(Learner::Allowed),
     method(HEALTH, "Watch", Kind::ServerStream, Access::Open).on_learner(Learner::Allowed),
@@ -277,7 +308,7 @@ mod tests {
         assert_eq!(with(Access::Needs(RequiredRole::Any)), ["AuthStatus"]);
         assert_eq!(with(USER), ["LeaseGrant", "LeaseRevoke", "LeaseTimeToLive", "Status", "Show"]);
         // MoveLeader runs only on the leader, whose auth state is up to date.
-        let local = ["Compact", "Defragment", "Hash", "HashKV", "Snapshot", "MoveLeader"];
+        let local = ["Compact", "Defragment", "Hash", "HashKV", "MoveLeader"];
         assert_eq!(with(ROOT), [&local[..], &["Status", "Resolve", "Moment"]].concat());
         let quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
         let migration = ["Add", "List", "Cutover", "Rollback", "Delete"];
@@ -285,12 +316,12 @@ mod tests {
             &quorum[..],
             &migration,
             &["Show", "Set", "History", "SetMembers", "Blame", "SetAudit", "RotateKeys"],
-            &["SetCapacity", "SetReadMode"],
+            &["SetCapacity", "SetReadMode", "CheckClocks"],
         ]
         .concat();
         assert_eq!(with(LINEARIZABLE_ROOT), linearizable);
         let kv = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
-        let leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];
+        let leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm", "Snapshot"];
         let auth = [
             "AuthEnable",
             "AuthDisable",
@@ -321,6 +352,12 @@ mod tests {
         ];
         let dynamic = [&kv[..], &leases, &auth, &locks, &regions].concat();
         assert_eq!(with(Access::Dynamic), dynamic);
+    }
+
+    #[test]
+    fn only_streams_that_the_client_reopens_are_redirected() {
+        let streams = ALL.iter().filter(|m| m.kind.is_stream() && m.redirection().is_some());
+        assert_eq!(streams.map(|m| m.name).collect::<Vec<_>>(), ["Watch", "LeaseKeepAlive"]);
     }
 
     #[test]

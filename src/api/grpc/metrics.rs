@@ -2,7 +2,7 @@
 
 mod clients;
 
-use std::{sync::Arc, time::Instant};
+use std::{pin::pin, sync::Arc, time::Instant};
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tonic::Code;
@@ -15,7 +15,7 @@ use base::{
 pub(crate) use clients::ClientVersions;
 use member::{Node, Permit};
 use migration::RequestRouter;
-use node::{Error, Operation};
+use node::{Error, Operation, observe};
 
 /// The `grpc_code` label values, in numeric order.
 const CODES: [&str; 17] = [
@@ -169,34 +169,24 @@ impl Proposals {
         permit: &Permit,
         operation: O,
     ) -> Result<O::Reply, Error> {
-        let _pending = PendingGuard::start(&self.metrics.proposals_pending);
-        let outcome = self.router.propose(permit.caller(), operation).await;
-        match &outcome {
-            // A rejection is a definite outcome, and a redirected write was not proposed.
-            Ok(_)
-            | Err(Error::Redirected)
-            | Err(Error::Rejected(_) | Error::Source(source_client::Error::Rejected { .. })) => {}
-            Err(_) => {
+        self.metrics.proposals_pending.inc();
+        observe(pin!(self.router.propose(permit.caller(), operation)), |outcome| {
+            self.metrics.proposals_pending.dec();
+            if has_failed(outcome) {
                 self.metrics.proposals_failed.inc();
             }
-        }
-        outcome
+        })
+        .await
     }
 }
 
-/// Counts a proposal as pending until dropped, which also covers cancellation.
-struct PendingGuard<'a>(&'a Gauge);
-
-impl PendingGuard<'_> {
-    fn start(pending: &Gauge) -> PendingGuard<'_> {
-        pending.inc();
-        PendingGuard(pending)
-    }
-}
-
-impl Drop for PendingGuard<'_> {
-    fn drop(&mut self) {
-        self.0.dec();
+/// Returns whether a proposal counts as failed. It has no `outcome` if its call was cancelled.
+fn has_failed<T>(outcome: Option<&Result<T, Error>>) -> bool {
+    match outcome {
+        // A rejection is a definite outcome, and a redirected write was not proposed.
+        Some(Ok(_) | Err(Error::Redirected | Error::Rejected(_))) => false,
+        Some(Err(Error::Source(source_client::Error::Rejected { .. }))) => false,
+        Some(Err(_)) | None => true,
     }
 }
 
@@ -233,6 +223,13 @@ mod tests {
         ] {
             assert!(text.lines().any(|l| l == line), "{line}\n{text}");
         }
+    }
+
+    #[test]
+    fn proposal_without_a_definite_outcome_has_failed() {
+        let outcomes =
+            [Some(Ok(())), Some(Err(Error::Redirected)), Some(Err(Error::Timeout)), None];
+        assert_eq!(outcomes.map(|it| has_failed(it.as_ref())), [false, false, true, true]);
     }
 
     #[test]

@@ -13,11 +13,16 @@ use member::Node;
 
 pub(crate) struct MigrationService {
     migrations: migration::Migrations,
+    router: migration::RequestRouter,
     header: Header,
 }
 
 pub(crate) fn service(node: &Node, header: &Header) -> ClustersServer<MigrationService> {
-    let service = MigrationService { migrations: node.migrations.clone(), header: header.clone() };
+    let service = MigrationService {
+        migrations: node.migrations.clone(),
+        router: node.router.clone(),
+        header: header.clone(),
+    };
     ClustersServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
 }
 
@@ -27,7 +32,10 @@ impl clusters_server::Clusters for MigrationService {
     }
 
     async fn list(&self, req: Request<ClustersListRequest>) -> RpcResult<ClustersResponse> {
-        self.request(Action::List(req.into_inner())).await
+        let mut response = self.request(Action::List(req.into_inner())).await?;
+        let reports = &mut response.get_mut().clusters;
+        reports.iter_mut().try_for_each(|report| self.router.protect_report(report))?;
+        Ok(response)
     }
 
     async fn cutover(&self, req: Request<ClustersSwitchRequest>) -> RpcResult<ClustersResponse> {
@@ -45,6 +53,10 @@ impl clusters_server::Clusters for MigrationService {
 
 impl MigrationService {
     async fn request(&self, action: Action) -> RpcResult<ClustersResponse> {
+        // Otherwise anybody could end the migration, and its protection with it.
+        if !matches!(action, Action::List(_)) {
+            self.router.check_protected()?;
+        }
         let response = self.migrations.request(action).await?;
         Ok(Response::new(ClustersResponse { header: self.header.without_revision(), ..response }))
     }

@@ -26,7 +26,9 @@ impl throughput_server::Throughput for RateLimitService {
     }
 
     async fn set(&self, req: Request<BudgetsSet>) -> RpcResult<ThroughputResponse> {
-        self.limiter.set(req.into_inner()).await?;
-        self.show(Request::new(ThroughputShowRequest {})).await
+        let activated = self.limiter.set(req.into_inner()).await?;
+        let mut resp = self.show(Request::new(ThroughputShowRequest {})).await?;
+        resp.get_mut().new_format = activated.map_or(0, base::types::Format::to_wire);
+        Ok(resp)
     }
 }

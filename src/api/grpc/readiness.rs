@@ -48,7 +48,7 @@ impl Readiness {
         Ok(())
     }
 
-    /// Waits until the member has caught up for the first time, at most for [`START_TIMEOUT`].
+    /// Waits until the member has caught up since its start, at most for [`START_TIMEOUT`].
     pub(crate) async fn wait_started(&self) {
         let started = async {
             while (self.mode)() == ServingMode::Starting {

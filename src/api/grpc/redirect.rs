@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::ended_watches::EndedWatches;
 use crate::grpc::{
-    credentials, deadline, http_header,
+    credentials, deadline,
     method::{Method, RedirectKind},
-    require_leader,
+    require_leader, retry,
 };
 use base::{proto::health::Condition, telemetry::METRICS};
 use member::{Node, StatusHandle};
@@ -60,14 +60,14 @@ impl Redirection {
         })
     }
 
-    /// Returns the scope in which a call can be redirected, if it may be.
+    /// Returns the scope in which a call of etcd's Go client can be redirected, if it may be.
     pub(crate) fn scope(
         &self,
         method: &Method,
         headers: &HeaderMap,
         extensions: &Extensions,
     ) -> Option<RedirectScope> {
-        kind(method, headers).filter(|kind| *kind == RedirectKind::Call)?;
+        method.redirection().filter(|kind| *kind == RedirectKind::Call)?;
         self.redirector.scope(credentials::remote(extensions), deadline::timeout(headers))
     }
 
@@ -87,7 +87,7 @@ impl Redirection {
         let has_token = credentials::has_token(headers);
         // Without a leader it would retry the login forever, and never report `no leader`.
         let awaits_no_leader = has_token && require_leader::is_required(headers);
-        let renewals_need_apply = is_new && (has_token || !self.status.has_initial_state());
+        let renewals_need_apply = is_new && (has_token || !self.status.has_caught_up());
         let must_end = move |state: &HealthState| {
             let is_affected = match state.has_leader {
                 // For a client with one endpoint, late events are better than none.
@@ -137,6 +137,5 @@ impl Redirection {
 
 /// Returns `None` unless the client is known to retry. For others, an error is worse than a wait.
 fn kind(method: &Method, headers: &HeaderMap) -> Option<RedirectKind> {
-    let agent = http_header::find(headers, "user-agent")?.to_str().ok()?;
-    method.redirection().filter(|_| agent.contains("grpc-go"))
+    method.redirection().filter(|_| retry::is_go_client(headers))
 }

@@ -9,12 +9,14 @@ use base::proto::region::{
     RegionsOnlineRequest, RegionsSetPrioritiesRequest, RegionsShowRequest, RegionsShowResponse,
     regions_server::{self, RegionsServer},
 };
-use member::{Admission, Node, QuorumRecovery};
+use member::{Admission, Node, QuorumRecovery, StatusHandle};
+use node::RecoveryError;
 
 pub(crate) struct Regions {
     regions: member::Regions,
     recovery: QuorumRecovery,
     admission: Admission,
+    status: StatusHandle,
     header: Header,
 }
 
@@ -24,6 +26,7 @@ pub(crate) fn service(node: &Node, header: &Header, max_len: usize) -> RegionsSe
         regions: node.regions.clone(),
         recovery: node.recovery.clone(),
         admission: node.admission.clone(),
+        status: node.status.clone(),
         header: header.clone(),
     };
     RegionsServer::new(regions).max_decoding_message_size(max_len)
@@ -68,6 +71,10 @@ impl regions_server::Regions for Regions {
     ) -> RpcResult<RegionsForceRecoverResponse> {
         let (creds, request) = (credentials::extract(&request), request.into_inner());
         self.admission.require_root(&creds, &request.user, &request.password).await?;
+        // A new member may have received keys, but not yet the users that protect them.
+        if request.accept_data_loss && !self.status.has_initial_state() {
+            return Err(node::Error::from(RecoveryError::NeverCaughtUp).into());
+        }
         let report = self.recovery.recover(request.accept_data_loss).await?;
         let header = self.header.without_revision();
         Ok(Response::new(RegionsForceRecoverResponse { header, ..report }))

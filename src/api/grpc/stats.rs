@@ -4,6 +4,7 @@
 use std::{
     fmt::Write,
     net::SocketAddr,
+    pin::{Pin, pin},
     time::{Duration, Instant},
 };
 
@@ -16,6 +17,7 @@ use crate::grpc::{
     credentials::remote,
     kv::{Kv, large_response},
     log_sampler::LogSampler,
+    status,
 };
 use base::{
     proto::etcdserverpb::{
@@ -26,7 +28,7 @@ use base::{
     telemetry,
 };
 use member::Permit;
-use node::RedirectScope;
+use node::{RedirectScope, observe};
 use settings::Settings;
 use store::mvcc::txn::is_read_only;
 
@@ -161,21 +163,22 @@ impl LoggedKv {
     pub(crate) async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let call = RequestLog::for_kv("Range", &request);
         let req = request.get_ref().clone();
-        let resp = self.kv.range(request).await;
-        call.log_slow_read(
-            self.settings.warning_apply_duration,
-            "read-only range ",
-            || range_text(&req),
-            || describe(&resp, range_summary),
-        );
-        call.log(self.settings.warning_unary_request_duration, || Stats {
-            request_count: 0,
-            request_size: size(&req),
-            response_count: resp.as_ref().map_or(0, |r| r.get_ref().count),
-            response_size: response_size(&resp),
-            content: range_text(&req),
-        });
-        resp
+        logged(pin!(self.kv.range(request)), |resp| {
+            call.log_slow_read(
+                self.settings.warning_apply_duration,
+                "read-only range ",
+                || range_text(&req),
+                || describe(resp, range_summary),
+            );
+            call.log(self.settings.warning_unary_request_duration, || Stats {
+                request_count: 0,
+                request_size: size(&req),
+                response_count: resp.as_ref().map_or(0, |r| r.get_ref().count),
+                response_size: response_size(resp),
+                content: range_text(&req),
+            });
+        })
+        .await
     }
 
     pub(crate) async fn put(
@@ -185,15 +188,16 @@ impl LoggedKv {
     ) -> RpcResult<PutResponse> {
         let call = RequestLog::for_kv("Put", &request);
         let req = request.get_ref().clone();
-        let resp = self.kv.put(permit, request).await;
-        call.log(self.settings.warning_unary_request_duration, || Stats {
-            request_count: 1,
-            request_size: size(&req),
-            response_count: 0,
-            response_size: response_size(&resp),
-            content: put_text(&req),
-        });
-        resp
+        logged(pin!(self.kv.put(permit, request)), |resp| {
+            call.log(self.settings.warning_unary_request_duration, || Stats {
+                request_count: 1,
+                request_size: size(&req),
+                response_count: 0,
+                response_size: response_size(resp),
+                content: put_text(&req),
+            });
+        })
+        .await
     }
 
     pub(crate) async fn delete_range(
@@ -203,15 +207,16 @@ impl LoggedKv {
     ) -> RpcResult<DeleteRangeResponse> {
         let call = RequestLog::for_kv("DeleteRange", &request);
         let req = request.get_ref().clone();
-        let resp = self.kv.delete_range(permit, request).await;
-        call.log(self.settings.warning_unary_request_duration, || Stats {
-            request_count: 0,
-            request_size: size(&req),
-            response_count: resp.as_ref().map_or(0, |r| r.get_ref().deleted),
-            response_size: response_size(&resp),
-            content: delete_text(&req),
-        });
-        resp
+        logged(pin!(self.kv.delete_range(permit, request)), |resp| {
+            call.log(self.settings.warning_unary_request_duration, || Stats {
+                request_count: 0,
+                request_size: size(&req),
+                response_count: resp.as_ref().map_or(0, |r| r.get_ref().deleted),
+                response_size: response_size(resp),
+                content: delete_text(&req),
+            });
+        })
+        .await
     }
 
     pub(crate) async fn txn(
@@ -221,29 +226,30 @@ impl LoggedKv {
     ) -> RpcResult<TxnResponse> {
         let call = RequestLog::for_kv("Txn", &request);
         let req = request.get_ref().clone();
-        let resp = self.kv.txn(permit, request).await;
-        if is_read_only(&req) {
-            call.log_slow_read(
-                self.settings.warning_apply_duration,
-                "read-only txn ",
-                || txn_text(&req),
-                || describe(&resp, txn_summary),
-            );
-        }
-        call.log(self.settings.warning_unary_request_duration, || {
-            let branch = resp.as_ref().ok().map(|resp| match resp.get_ref().succeeded {
-                true => &req.success,
-                false => &req.failure,
-            });
-            Stats {
-                request_count: branch.map_or(0, |branch| branch.len() as i64),
-                request_size: branch.into_iter().flatten().map(size).sum(),
-                response_count: 0,
-                response_size: response_size(&resp),
-                content: txn_text(&req),
+        logged(pin!(self.kv.txn(permit, request)), |resp| {
+            if is_read_only(&req) {
+                call.log_slow_read(
+                    self.settings.warning_apply_duration,
+                    "read-only txn ",
+                    || txn_text(&req),
+                    || describe(resp, txn_summary),
+                );
             }
-        });
-        resp
+            call.log(self.settings.warning_unary_request_duration, || {
+                let branch = resp.as_ref().ok().map(|resp| match resp.get_ref().succeeded {
+                    true => &req.success,
+                    false => &req.failure,
+                });
+                Stats {
+                    request_count: branch.map_or(0, |branch| branch.len() as i64),
+                    request_size: branch.into_iter().flatten().map(size).sum(),
+                    response_count: 0,
+                    response_size: response_size(resp),
+                    content: txn_text(&req),
+                }
+            });
+        })
+        .await
     }
 
     pub(crate) async fn compact(
@@ -252,10 +258,22 @@ impl LoggedKv {
         request: Request<CompactionRequest>,
     ) -> RpcResult<CompactionResponse> {
         let call = RequestLog::for_kv("Compact", &request);
-        let resp = self.kv.compact(permit, request).await;
-        call.end(self.settings.warning_unary_request_duration);
-        resp
+        logged(pin!(self.kv.compact(permit, request)), |_| {
+            call.end(self.settings.warning_unary_request_duration);
+        })
+        .await
     }
+}
+
+/// Awaits `call` and logs its outcome. The slowest calls are those that their clients cancel.
+fn logged<T>(
+    call: Pin<&mut impl Future<Output = RpcResult<T>>>,
+    log: impl FnOnce(&RpcResult<T>),
+) -> impl Future<Output = RpcResult<T>> {
+    observe(call, |resp| match resp {
+        Some(resp) => log(resp),
+        None => log(&Err(status::cancelled())),
+    })
 }
 
 fn size(message: &impl Message) -> i64 {

@@ -10,6 +10,7 @@ use crate::grpc::{
 };
 use node::status::{
     KEY_NOT_FOUND, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, REDIRECTED, REQUEST_TOO_LARGE, STOPPED,
+    TIMEOUT,
 };
 use watch_hub::EncodeError;
 
@@ -92,9 +93,19 @@ impl From<RpcError> for Status {
                 Code::Unavailable,
                 "etcdserver: this member has not caught up with its cluster yet; ask another one",
             ),
+            RpcError::SnapshotUnconfirmed => (
+                Code::Unavailable,
+                "etcdserver: no quorum confirms that this member has all acknowledged writes; ask \
+                 another one, or use `orrery snapshot save --allow-stale`",
+            ),
             RpcError::ClientApiVersion => {
                 (Code::InvalidArgument, "etcdserver: invalid client api version")
             }
+            // Clients reopen a watch stream after this code, and log in again to do so.
+            RpcError::CredentialsRevoked => (
+                Code::Unavailable,
+                "etcdserver: the credentials of this stream are no longer valid; open a new one",
+            ),
             RpcError::Stopped => STOPPED,
             RpcError::Redirected => REDIRECTED,
             RpcError::MessageTooLarge { size, limit } => {
@@ -165,6 +176,24 @@ impl From<LockError> for Status {
 /// in-process client, which keeps the message but loses the code.
 pub(crate) fn strip_code(status: Status) -> Status {
     Status::new(Code::Unknown, status.message())
+}
+
+/// Returns the statuses that can stand for `status` after an effect, from the most similar one.
+/// Without its code, etcd's Go client still reports an error of etcd as the same error.
+pub(crate) fn after_effect(status: &Status) -> [Status; 3] {
+    let (code, text) = match status.code() {
+        Code::DeadlineExceeded | Code::Cancelled => TIMEOUT,
+        code => (code, status.message()),
+    };
+    let explained =
+        format!("etcdserver: the request may have been applied, but then failed: {text}");
+    [(code, text), (Code::Unknown, text), (Code::Unknown, &explained)]
+        .map(|(code, text)| Status::with_metadata(code, text, status.metadata().clone()))
+}
+
+/// Returns the outcome that is logged for a call that was cancelled, as etcd words it.
+pub(crate) fn cancelled() -> Status {
+    Status::new(Code::Cancelled, "context canceled")
 }
 
 /// Formats `status` as a watch's `cancel_reason`. As in etcd, it includes the code.

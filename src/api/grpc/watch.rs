@@ -3,9 +3,9 @@
 //! Responses are produced only when the connection can take them. A client that stops reading costs
 //! only its position: the hub drops its queue, and it catches up from the store when it resumes.
 
-mod audited;
 pub(crate) mod body;
 mod split_stream;
+mod watchers;
 
 use std::{
     collections::VecDeque,
@@ -26,13 +26,17 @@ use futures::{
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming};
 
-use self::{audited::AuditedWatchers, body::EncodedResponses, split_stream::SplitStream};
+use self::{
+    body::EncodedResponses,
+    split_stream::SplitStream,
+    watchers::{Admitted, Watchers},
+};
 use crate::grpc::{
     consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status,
 };
 use base::{
     proto::etcdserverpb::{
-        ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+        ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
         watch_request::RequestUnion,
         watch_server::{self, WatchServer},
     },
@@ -41,7 +45,7 @@ use base::{
 };
 use member::{Admission, Node};
 use migration::RequestRouter;
-use node::{AuditedWatch, PresentedCredentials, Reader, WatchHub, WatchSession};
+use node::{PresentedCredentials, Reader, WatchHub, WatchSession};
 use store::migration::Side;
 
 /// Minimum progress notification interval, as in etcd.
@@ -50,9 +54,6 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Number of jitter steps, which lengthen the interval by up to 10% so that streams opened together
 /// do not all notify at once.
 const JITTER_STEPS: u32 = 16;
-
-/// The result of a watcher's admission.
-type Admitted = Result<Option<AuditedWatch>, Status>;
 
 #[derive(Clone)]
 pub(crate) struct Watch {
@@ -106,13 +107,13 @@ impl watch_server::Watch for Watch {
         let (router, split) = (self.router.clone(), SplitStream::new(&self.router));
         let session = session.metered(admission.payer(&creds).await);
         let is_split = split.is_some();
-        let admit = async move |create: &WatchCreateRequest| {
-            let audited = admit_watcher(&admission, &creds, create).await?;
+        let admit = async move |create: &WatchCreateRequest, watchers: &mut Watchers| {
+            admit_watcher(&admission, &creds, create, watchers).await?;
             // A prefix migration may have been applied since the stream was opened.
             if !is_split {
                 router.check_local(create)?;
             }
-            Ok(audited)
+            Ok(())
         };
         let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
         let responses = responses((session, split), request.into_inner(), triggers, fill, admit);
@@ -132,20 +133,27 @@ fn interval(period: Duration, nth: u32) -> Interval {
     interval
 }
 
-/// Runs admission for a new watcher.
+/// Runs admission for a new watcher, and makes it the pending one of `watchers`.
 async fn admit_watcher(
     admission: &Admission,
     creds: &PresentedCredentials,
     create: &WatchCreateRequest,
-) -> Admitted {
+    watchers: &mut Watchers,
+) -> Result<(), Status> {
     // The hub rejects a negative revision, and that error takes precedence.
     if create.start_revision < 0 {
-        return Ok(None);
+        return Ok(());
     }
     // An empty key means the smallest key.
     let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
     let range = KeyRange::from_wire(key, create.range_end.clone());
-    Ok(admission.admit_watcher(creds, create, &range).await?)
+    let _audited = admission.admit_watcher(creds, create, &range).await?;
+    if watchers.access.is_none() {
+        // Boxed because the future is needed only once.
+        watchers.access = Some(Box::new(Box::pin(admission.read_access(creds)).await?));
+    }
+    watchers.pending = Some(Admitted { range, _audited });
+    Ok(())
 }
 
 /// The state of one watch stream.
@@ -158,7 +166,7 @@ struct StreamState<R, A> {
     /// `None` if the stream is never redirected, or once the notice has arrived.
     end: Option<EndNotice>,
     admit: A,
-    audited: AuditedWatchers,
+    watchers: Watchers,
 }
 
 /// Returns the response stream, which runs until it fails or is dropped.
@@ -172,10 +180,10 @@ fn responses<R, F, A>(
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
     F: Fn(&mut Option<ResponseHeader>),
-    A: AsyncFn(&WatchCreateRequest) -> Admitted,
+    A: AsyncFn(&WatchCreateRequest, &mut Watchers) -> Result<(), Status>,
 {
-    let (requests, audited) = (Some(requests), AuditedWatchers::default());
-    let state = StreamState { session, split, requests, interval, end, admit, audited };
+    let (requests, watchers) = (Some(requests), Watchers::default());
+    let state = StreamState { session, split, requests, interval, end, admit, watchers };
     // Boxed because the state is moved several times per batch.
     let mut batches = Box::pin(stream::unfold(Some(Box::new(state)), async |state| {
         let mut state = state?;
@@ -216,24 +224,29 @@ where
 impl<R, A> StreamState<R, A>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
-    A: AsyncFn(&WatchCreateRequest) -> Admitted,
+    A: AsyncFn(&WatchCreateRequest, &mut Watchers) -> Result<(), Status>,
 {
     /// Waits for a response, and returns it with all others that are ready.
     async fn next_responses(&mut self) -> Result<VecDeque<WatchResponse>, Status> {
         loop {
             let ready = self.session.ready_responses();
             if !ready.is_empty() {
-                return Ok(self.translate(Side::Local, ready));
+                return self.translate(Side::Local, ready);
+            }
+            if let Some(watch_id) = self.watchers.next_to_cancel() {
+                let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
+                self.request(WatchRequest { request_union: Some(cancel) }).await?;
+                continue;
             }
             let takes_requests = !self.split.as_ref().is_some_and(|s| s.create_pending);
             tokio::select! {
                 first = self.session.next_response() => {
                     let mut all = self.session.ready_responses();
                     all.push_front(first.map_err(node::Error::from)?);
-                    return Ok(self.translate(Side::Local, all));
+                    return self.translate(Side::Local, all);
                 }
                 response = next_from_source(&mut self.split) => {
-                    return Ok(self.translate(Side::Source, [response?].into()));
+                    return self.translate(Side::Source, [response?].into());
                 }
                 request = next(&mut self.requests), if takes_requests => match request {
                     Some(request) => {
@@ -242,6 +255,7 @@ where
                     }
                     None => self.requests = None,
                 },
+                () = self.watchers.access_changed() => self.watchers.recheck()?,
                 _ = self.interval.tick() => self.session.tick(),
                 Some(()) = OptionFuture::from(self.end.as_ref().map(EndNotice::received)) => {
                     self.end = None;
@@ -251,22 +265,24 @@ where
         }
     }
 
+    /// Returns the responses as the client gets them. All responses pass through here.
     fn translate(
         &mut self,
         side: Side,
         responses: VecDeque<WatchResponse>,
-    ) -> VecDeque<WatchResponse> {
-        self.audited.track(&responses);
-        match &mut self.split {
+    ) -> Result<VecDeque<WatchResponse>, Status> {
+        let mut responses = match &mut self.split {
             Some(split) => split.translate(side, responses),
             None => responses,
-        }
+        };
+        self.watchers.filter(&mut responses)?;
+        Ok(responses)
     }
 
     async fn request(&mut self, request: WatchRequest) -> Result<(), node::Error> {
         let denied = match &request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                (self.admit)(create).await.map(|audited| self.audited.pending = audited).err()
+                (self.admit)(create, &mut self.watchers).await.err()
             }
             Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => None,
         };
@@ -324,9 +340,10 @@ mod tests {
         let fill = |header: &mut Option<ResponseHeader>| {
             header.as_mut().unwrap().member_id = 7;
         };
-        let admit = async |create: &WatchCreateRequest| match create.key.as_ref() {
+        let admit = async |create: &WatchCreateRequest, _: &mut Watchers| match create.key.as_ref()
+        {
             b"secret" => Err(node::Error::InvalidToken.into()),
-            _ => Ok(None),
+            _ => Ok(()),
         };
         (
             requests,

@@ -1,4 +1,4 @@
-//! Keeps gRPC clients away from a new member while it receives the cluster's data.
+//! Keeps gRPC clients away from a member that has just started, while it catches up.
 //!
 //! A gRPC client uses an endpoint once it has the server's HTTP/2 SETTINGS. It would then send a
 //! share of its calls to a member that can only redirect them, which delays all of them and fails
@@ -21,11 +21,11 @@ use member::{ServingMode, StatusHandle};
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Election timeouts without a leader after which the member accepts all clients until it has one
-/// again, so that `etcdctl endpoint status` can diagnose it.
+/// again, so that their calls fail with the reason.
 const LEADERLESS_ELECTIONS: u32 = 2;
 
-/// Returns whether new connections must wait, which changes until this member has its initial
-/// state. A learner that `is_joining`, and so gets itself promoted, also waits for that, because it
+/// Returns whether new connections must wait, which changes until this process has caught up.
+/// A learner that `is_joining`, and so gets itself promoted, also waits for that, because it
 /// rejects watches and writes. Must be called within a runtime.
 pub fn first_catch_up(
     status: &StatusHandle,
@@ -36,8 +36,7 @@ pub fn first_catch_up(
     let must_wait = move || {
         let awaits_promotion = is_joining && status.serving_mode() == ServingMode::Learner;
         let patience = status.timing().election * LEADERLESS_ELECTIONS;
-        (!status.has_initial_state() || awaits_promotion)
-            .then(|| status.leaderless_for() < patience)
+        (!status.has_caught_up() || awaits_promotion).then(|| status.leaderless_for() < patience)
     };
     publish(must_wait, shutdown)
 }

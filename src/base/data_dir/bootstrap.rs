@@ -79,7 +79,12 @@ impl DataDir {
     /// Fails if the identity file cannot be written.
     pub fn renew_incarnation(&mut self) -> Result<(), Error> {
         assert!(self.identity().is_none(), "a member's incarnation must not change");
-        self.persist(Metadata { incarnation: rand::random(), ..self.meta.clone() })
+        self.persist(Metadata { incarnation: rand::random(), ..self.meta.clone() })?;
+        if self.log().join(super::WAL_OWNER_FILE).exists() {
+            let written = self.meta.claim_log(&self.log());
+            written.map_err(|error| Error::Io { path: self.path.clone(), error })?;
+        }
+        Ok(())
     }
 }
 
@@ -97,7 +102,7 @@ mod tests {
     fn discards_only_the_state_of_an_interrupted_bootstrap() {
         let tmp = TempDir::new().unwrap();
         let open = || DataDir::open(tmp.path(), Token { value: "t", is_set: false }).unwrap();
-        let file = tmp.path().join("state/file");
+        let file = tmp.path().join("member/state/file");
         open().begin_bootstrap().unwrap();
         fs::write(&file, "partly restored").unwrap();
         assert!(open().is_bootstrapping());
@@ -110,10 +115,17 @@ mod tests {
         let dir = open();
         assert_eq!((dir.identity(), dir.initial_members()), (Some(identity), Some(members)));
         assert!(!dir.is_bootstrapping());
-        drop(dir);
+    }
 
-        fs::write(&file, "data").unwrap();
-        fs::remove_file(tmp.path().join("orrery.json")).unwrap();
-        assert!(!open().is_bootstrapping());
+    #[test]
+    fn wal_dir_follows_a_new_incarnation() {
+        let tmp = TempDir::new().unwrap();
+        let mut dir = DataDir::open(tmp.path(), Token { value: "t", is_set: false }).unwrap();
+        fs::create_dir(dir.log()).unwrap();
+        let (owner, first) = (dir.log().join(super::super::WAL_OWNER_FILE), dir.wal_owner());
+        fs::write(&owner, &first).unwrap();
+        dir.renew_incarnation().unwrap();
+        assert_ne!(dir.wal_owner(), first);
+        assert_eq!(fs::read_to_string(owner).unwrap(), dir.wal_owner());
     }
 }

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use super::{Error, MEMBER_FORMAT, Metadata, WITNESS_FORMAT, read, write};
+use super::{Error, MEMBER_FORMAT, Metadata, WITNESS_FORMAT, member_dir, read, write};
 use crate::types::Format;
 
 /// Serializes all writes to the identity file, so that no update is lost. Cheap to clone.
@@ -82,7 +82,7 @@ impl IdentityFile {
             false => MEMBER_FORMAT,
         };
         let advertised = state.advertised.clone();
-        write(&self.path, &Metadata { format, advertised, ..meta.clone() })
+        write(&member_dir(&self.path), &Metadata { format, advertised, ..meta.clone() })
             .map_err(|error| Error::Io { path: self.path.clone(), error })
     }
 

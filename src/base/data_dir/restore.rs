@@ -7,10 +7,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Error, IDENTITY_FILE, KEYS_FILE, Metadata, write};
+use super::{
+    ETCD_FILES_DIR, Error, FIXTURES_DIR, Metadata, is_quarantined,
+    layout::{self, member_dir},
+    state_dir, sync_parent, write,
+};
 use crate::types::Identity;
 
-/// Marker file, created before the first change and removed after the last.
+/// A file in the `member` directory, created before the first change and removed after the last.
 const MARKER: &str = "restoring";
 
 /// Present at the root of a new file system. Owned by root and fsck, and never modified.
@@ -21,6 +25,8 @@ pub const LOST_AND_FOUND: &str = "lost+found";
 #[derive(Debug)]
 pub struct RestoreDir {
     path: PathBuf,
+    /// The `member` directory in `path`.
+    member: PathBuf,
     /// True if this restore created the directory.
     created: bool,
     finished: bool,
@@ -30,26 +36,38 @@ pub struct RestoreDir {
 }
 
 impl RestoreDir {
-    /// Creates a member's data directory. An existing directory must be empty or a new volume.
+    /// Creates a member's data directory. An existing directory must have nothing but data that was
+    /// set aside, and automatic certificates.
     pub fn begin(path: &Path, token: &str, identity: Identity) -> Result<RestoreDir, Error> {
         let io_err = |error| Error::Io { path: path.to_owned(), error };
-        clear_interrupted(path);
-        let created = match fs::read_dir(path).map(|mut entries| entries.next().is_none()) {
+        let member = member_dir(path);
+        clear_interrupted(&member);
+        let is_inert = |entry: io::Result<fs::DirEntry>| {
+            let name = entry.map(|entry| entry.file_name()).unwrap_or_default();
+            [LOST_AND_FOUND, ETCD_FILES_DIR, FIXTURES_DIR].iter().any(|inert| name == *inert)
+                || is_quarantined(&name)
+        };
+        let created = match fs::read_dir(path).map(|mut entries| entries.all(is_inert)) {
             Ok(true) => false,
-            Ok(false) if RestoreDir::is_new_volume(path) => false,
             Err(error) if error.kind() == io::ErrorKind::NotFound => true,
             Ok(false) | Err(_) => return Err(Error::NotEmpty(path.to_owned())),
         };
-        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_err)?;
-        let _marker = File::create_new(path.join(MARKER)).map_err(io_err)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&member).map_err(io_err)?;
+        let _marker = File::create_new(member.join(MARKER)).map_err(io_err)?;
         // If locking is unsupported, no other process can take the lock either.
         let _ = _marker.try_lock();
-        let meta = Metadata { member: Some(identity.into()), ..Metadata::new(token) };
-        let dir = RestoreDir { path: path.to_owned(), created, finished: false, meta, _marker };
-        File::open(path).and_then(|dir| dir.sync_all()).map_err(io_err)?;
-        write(path, &dir.meta).map_err(io_err)?;
-        // A pre-existing directory may be accessible to other users.
-        DirBuilder::new().mode(0o700).create(dir.state()).map_err(io_err)?;
+        let meta =
+            Metadata { member: Some(identity.into()), is_restored: true, ..Metadata::new(token) };
+        let path = path.to_owned();
+        let dir = RestoreDir { path, member, created, finished: false, meta, _marker };
+        let fill = || {
+            layout::create(&dir.member)?;
+            write(&dir.member, &dir.meta)?;
+            crate::fs::write_atomic(&dir.member.join(super::history::STARTS_FILE), "0\n", 0o600)?;
+            sync_parent(&dir.path)?;
+            DirBuilder::new().mode(0o700).create(dir.state())
+        };
+        fill().map_err(io_err)?;
         Ok(dir)
     }
 
@@ -59,27 +77,28 @@ impl RestoreDir {
         path.join(LOST_AND_FOUND).is_dir() && fs::read_dir(path).is_ok_and(has_one_entry)
     }
 
-    /// Returns the data directory.
-    pub fn path(&self) -> &Path {
-        &self.path
+    /// Returns the directory with all of the member's files.
+    pub fn member(&self) -> &Path {
+        &self.member
     }
 
     /// Returns the RocksDB directory.
     pub fn state(&self) -> PathBuf {
-        self.path.join("state")
+        state_dir(&self.member)
     }
 
     /// Replaces the identity passed to [`RestoreDir::begin`].
     pub fn bind(&mut self, identity: Identity) -> Result<(), Error> {
         self.meta.member = Some(identity.into());
-        write(&self.path, &self.meta).map_err(|error| Error::Io { path: self.path.clone(), error })
+        write(&self.member, &self.meta)
+            .map_err(|error| Error::Io { path: self.path.clone(), error })
     }
 
     /// Marks the restore as complete. The caller must have synced all restored data.
     pub fn finish(mut self) -> Result<(), Error> {
         let io_err = |error| Error::Io { path: self.path.clone(), error };
-        fs::remove_file(self.path.join(MARKER)).map_err(io_err)?;
-        File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(io_err)?;
+        fs::remove_file(self.member.join(MARKER)).map_err(io_err)?;
+        File::open(&self.member).and_then(|dir| dir.sync_all()).map_err(io_err)?;
         self.finished = true;
         Ok(())
     }
@@ -87,37 +106,38 @@ impl RestoreDir {
 
 impl Drop for RestoreDir {
     fn drop(&mut self) {
-        if !self.finished && clear(&self.path) && self.created {
+        if !self.finished && clear(&self.member) && self.created {
             let _ = fs::remove_dir(&self.path);
         }
     }
 }
 
-/// Removes the leftovers of a restore whose process has exited.
-fn clear_interrupted(path: &Path) {
-    if let Ok(marker) = File::options().write(true).open(path.join(MARKER))
+/// Removes the `member` directory of a restore whose process has exited.
+fn clear_interrupted(member: &Path) {
+    if let Ok(marker) = File::options().write(true).open(member.join(MARKER))
         && marker.try_lock().is_ok()
         // The restore may have finished just before.
-        && path.join(MARKER).exists()
+        && member.join(MARKER).exists()
     {
-        clear(path);
+        clear(member);
     }
 }
 
-/// Removes an unfinished restore and returns true on success. On failure the marker remains.
-fn clear(path: &Path) -> bool {
-    let is_state_gone = crate::fs::remove_busy_dir(&path.join("state"));
-    let remove = |name| fs::remove_file(path.join(name));
-    let results = [remove(IDENTITY_FILE), remove(KEYS_FILE)];
-    let is_gone = |result: &io::Result<()>| match result {
-        Ok(()) => true,
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
+/// Removes the `member` directory of an unfinished restore, and returns true on success. The marker
+/// remains for as long as any other file does.
+fn clear(member: &Path) -> bool {
+    let remove = |entry: io::Result<fs::DirEntry>| match entry.map(|entry| entry.path()) {
+        Ok(path) if path.is_dir() => crate::fs::remove_busy_dir(&path),
+        Ok(path) => path.ends_with(MARKER) || fs::remove_file(path).is_ok(),
+        Err(_) => false,
     };
-    is_state_gone && results.iter().all(is_gone) && fs::remove_file(path.join(MARKER)).is_ok()
+    fs::read_dir(member).is_ok_and(|mut entries| entries.all(remove))
+        && fs::remove_dir_all(member).is_ok()
 }
 
-pub(super) fn reject_incomplete(path: &Path) -> Result<(), Error> {
-    match path.join(MARKER).exists() {
+/// Fails if `dir` has the marker. The error names the data directory `path`.
+pub(super) fn reject_incomplete(path: &Path, dir: &Path) -> Result<(), Error> {
+    match dir.join(MARKER).exists() {
         true => Err(Error::RestoreInterrupted(path.to_owned())),
         false => Ok(()),
     }
@@ -146,17 +166,19 @@ mod tests {
         let error = DataDir::open(&path, TOKEN).unwrap_err().to_string();
         assert!(error.ends_with("was interrupted; remove it and restore again"), "{error}");
         dir.finish().unwrap();
-        assert_eq!(DataDir::open(&path, TOKEN).unwrap().identity(), Some(IDENTITY));
+        let restored = DataDir::open(&path, TOKEN).unwrap();
+        assert_eq!(restored.identity(), Some(IDENTITY));
+        assert!(restored.needs_store() && !restored.has_started());
     }
 
     #[test]
     fn replaces_killed_restore_but_not_running_one() {
         let tmp = TempDir::new().unwrap();
         let path = tmp.path();
-        fs::create_dir_all(path.join("state/half")).unwrap();
-        fs::write(path.join(MARKER), "").unwrap();
+        fs::create_dir_all(path.join("member/state/half")).unwrap();
+        fs::write(member_dir(path).join(MARKER), "").unwrap();
         let running = RestoreDir::begin(path, "t", IDENTITY).unwrap();
-        assert!(!path.join("state/half").exists());
+        assert!(!path.join("member/state/half").exists());
         assert!(matches!(RestoreDir::begin(path, "t", IDENTITY), Err(Error::NotEmpty(_))));
         running.finish().unwrap();
     }
@@ -185,6 +207,17 @@ mod tests {
         dir.finish().unwrap();
         assert!(orphan.exists());
         assert!(matches!(RestoreDir::begin(path, "t", IDENTITY), Err(Error::NotEmpty(_))));
+    }
+
+    #[test]
+    fn restores_where_only_the_member_directory_was_deleted() {
+        let tmp = TempDir::new().unwrap();
+        let path = tmp.path();
+        drop(DataDir::open(path, TOKEN).unwrap());
+        let aside = crate::data_dir::quarantine(path, None).unwrap();
+        fs::remove_dir_all(member_dir(path)).unwrap();
+        RestoreDir::begin(path, "t", IDENTITY).unwrap().finish().unwrap();
+        assert!(DataDir::holds_member(path) && DataDir::exists(&aside));
     }
 
     #[test]

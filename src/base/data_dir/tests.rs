@@ -78,7 +78,7 @@ fn rejects_locked_dir() {
 
 #[test]
 fn rejects_etcd_dir_with_import_hint() {
-    for subpath in ["member/wal/0-0.wal", "member/snap/db", "snap/db"] {
+    for subpath in ["member/wal/0-0.wal", "member/snap/db", "member/snap/1-1.snap", "snap/db"] {
         let tmp = TempDir::new().unwrap();
         std::fs::create_dir_all(tmp.path().join(subpath)).unwrap();
         assert_rejects(
@@ -86,6 +86,45 @@ fn rejects_etcd_dir_with_import_hint() {
             DEFAULT,
             "--data-dir DIR contains etcd data; import it with `orrery snapshot restore` into a \
              new directory, or convert it with --adopt-etcd-data",
+        );
+    }
+}
+
+#[test]
+fn member_directory_is_the_whole_member() {
+    let (from, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    DataDir::open(from.path(), DEFAULT).unwrap().bind(identity(1, 7)).unwrap();
+    std::fs::rename(member_dir(from.path()), member_dir(to.path())).unwrap();
+    assert_eq!(tree(from.path()), BTreeMap::new());
+    assert_eq!(DataDir::open(to.path(), DEFAULT).unwrap().identity(), Some(identity(1, 7)));
+    assert_rejects(
+        &member_dir(to.path()),
+        DEFAULT,
+        "--data-dir DIR is the member directory of a data directory; pass its parent, in which it \
+         must have the name `member`",
+    );
+}
+
+#[test]
+fn accepts_empty_directories_of_etcd() {
+    let tmp = TempDir::new().unwrap();
+    for name in ["member/snap", "member/wal"] {
+        std::fs::create_dir_all(tmp.path().join(name)).unwrap();
+    }
+    DataDir::open(tmp.path(), DEFAULT).unwrap();
+    assert!(tmp.path().join("member/snap").is_file());
+}
+
+#[test]
+fn rejects_data_without_identity_file() {
+    for name in ["member/log/1.log", "member/state/CURRENT"] {
+        let tmp = TempDir::new().unwrap();
+        std::fs::create_dir_all(tmp.path().join(name)).unwrap();
+        assert_rejects(
+            tmp.path(),
+            DEFAULT,
+            "--data-dir DIR has a log or a store, but member/orrery.json is missing; put it back, \
+             or replace the member",
         );
     }
 }
@@ -101,7 +140,8 @@ fn rejects_other_token_or_newer_format() {
         "--data-dir DIR belongs to a cluster with --initial-cluster-token \"one\", not \"two\"",
     );
     drop(DataDir::open(path, DEFAULT).unwrap());
-    std::fs::write(path.join(IDENTITY_FILE), r#"{"format": 999, "shape": "new"}"#).unwrap();
+    std::fs::write(member_dir(path).join(IDENTITY_FILE), r#"{"format": 999, "shape": "new"}"#)
+        .unwrap();
     assert_rejects(
         path,
         DEFAULT,
@@ -147,7 +187,7 @@ fn required_format_survives_other_writes() {
     // This release cannot open the newer format either, so read the raw file.
     let newer = Format(Format::NEWEST.0 + 1);
     file.require_format(newer).unwrap();
-    let text = std::fs::read_to_string(tmp.path().join(IDENTITY_FILE)).unwrap();
+    let text = std::fs::read_to_string(member_dir(tmp.path()).join(IDENTITY_FILE)).unwrap();
     assert!(text.contains(&format!(r#""format": {newer}"#)), "{text}");
     assert!(text.contains("recovering"), "{text}");
     drop(dir);
@@ -158,7 +198,8 @@ fn required_format_survives_other_writes() {
 #[test]
 fn rejects_corrupt_identity_or_non_directory() {
     let tmp = TempDir::new().unwrap();
-    std::fs::write(tmp.path().join(IDENTITY_FILE), "{").unwrap();
+    drop(DataDir::open(tmp.path(), DEFAULT).unwrap());
+    std::fs::write(member_dir(tmp.path()).join(IDENTITY_FILE), "{").unwrap();
     let expected = "--data-dir DIR: orrery.json cannot be read: EOF while parsing an object at \
                  line 1 column 1";
     assert_rejects(tmp.path(), DEFAULT, expected);

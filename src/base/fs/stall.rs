@@ -78,10 +78,8 @@ impl StallControl {
     /// # Errors
     /// Fails if the file exists and cannot be written.
     pub fn clear(&self) -> io::Result<()> {
-        match fs::File::options().write(true).truncate(true).open(&self.0) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(_) | Err(_) => Ok(()),
-        }
+        let file = fs::File::options().write(true).truncate(true).open(&self.0);
+        super::ignore_not_found(file.map(drop))
     }
 
     /// Blocks for the delay of one sync.

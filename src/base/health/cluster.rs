@@ -9,7 +9,7 @@ use crate::proto::{
     etcdserverpb::{AlarmType, Member},
     health::{Condition, MemberHealthState},
 };
-use crate::types::Format;
+use crate::types::{Format, shell::quote};
 
 /// Time after its start for which a member may catch up without being reported.
 const START_GRACE_MS: u64 = 2000;
@@ -172,6 +172,25 @@ impl<'a> Cluster<'a> {
             || formats().filter(|care| care.format >= needed).count() == self.members.len()
     }
 
+    /// Returns whether a member that starts without data joins by itself.
+    pub(super) fn members_rejoin(&self) -> bool {
+        let statuses = self.reporting().filter_map(|(_, report)| report.care.as_ref());
+        let mut flags = statuses.flat_map(|care| &care.flags);
+        flags.any(|flag| ["members", "members-file", "join"].contains(&flag.as_str()))
+    }
+
+    /// Returns the command that makes `kept` the wanted members, unless it cannot name them.
+    pub(super) fn set_members_command(&self, kept: &[&ClusterMember<'_>]) -> Option<String> {
+        let has_usable_name = |member: &ClusterMember<'_>| {
+            let name = &member.member.name;
+            let is_unique = self.members.iter().filter(|it| it.member.name == *name).count() == 1;
+            is_unique && !name.is_empty() && !name.starts_with('-') && !name.contains(',')
+        };
+        let names = Vec::from_iter(kept.iter().map(|member| &*member.name)).join(",");
+        (self.is_orrery() && self.members.iter().all(has_usable_name))
+            .then(|| format!("orrery members set {}", quote(names)))
+    }
+
     /// Returns whether the member's process responds to anyone. `None` if nobody could probe it.
     pub(super) fn is_alive(&self, member: &ClusterMember<'_>) -> Option<bool> {
         let probes = self.members.iter().filter_map(|other| other.reaches(member.id));
@@ -207,7 +226,7 @@ impl<'a> Cluster<'a> {
 
     pub(super) fn write_region(&self) -> Option<&'a str> {
         let locations = &self.reference?.region_policy.as_ref()?.locations;
-        locations.first().map(|location| location.location_name.as_str())
+        locations.iter().find(|location| !location.offline).map(|it| it.location_name.as_str())
     }
 
     /// Returns how many committed entries the member has not applied.

@@ -1,8 +1,10 @@
-//! Findings about the backup, compaction, prefix quotas, regions, migrations, the read mode and
-//! stalled dependencies.
+//! Findings about the backup, compaction, prefix quotas, regions, migrations, the read mode,
+//! auditing and stalled dependencies.
 
+mod audit;
 mod dependencies;
 mod read_mode;
+mod regions;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
@@ -12,9 +14,12 @@ use super::{
     Severity::{Note, Warning},
     cluster::Cluster,
 };
-use crate::proto::{
-    care::BackupStatus,
-    connect::{ClusterReport, Connectivity},
+use crate::{
+    proto::{
+        care::BackupStatus,
+        connect::{ClusterReport, Connectivity},
+    },
+    types::shell::quote,
 };
 
 /// Prefix quota usage, in percent, from which it is reported.
@@ -38,25 +43,16 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         let message =
             format!("The keys under {} are at {} % of their limit.", quota.prefix, quota.percent);
         let fix = &format!(
-            "Raise it: `orrery rate-limit set --limit '{}' --max-keys COUNT --max-bytes SIZE`",
-            quota.prefix.replace('\'', r"'\''")
+            "Raise it: `orrery rate-limit set --limit={} --max-keys COUNT --max-bytes SIZE`",
+            quote(&quota.prefix)
         );
         findings.push(Finding::new(Warning, Code::PrefixQuota, message, fix));
     }
-    let policy = cluster.reference.and_then(|report| report.region_policy.as_ref());
-    for location in policy.iter().flat_map(|p| &p.locations).filter(|location| location.offline) {
-        let name = &location.location_name;
-        let message = format!("Region {name} is offline: its members do not lead.");
-        findings.push(Finding::new(
-            Note,
-            Code::RegionOffline,
-            message,
-            &format!("`orrery region online {name}`"),
-        ));
-    }
+    findings.extend(regions::check(cluster));
     findings.extend(cluster.observation.migrations.iter().filter_map(migration));
     findings.extend(dependencies::check(cluster));
     findings.extend(read_mode::check(cluster));
+    findings.extend(audit::check(cluster));
     findings
 }
 
@@ -112,7 +108,8 @@ fn migration(report: &ClusterReport) -> Option<Finding> {
     let standby = report.standby.iter().flat_map(|standby| [&standby.apart, &standby.trouble]);
     let problem =
         standby.chain(is_offline.then_some(&report.reason)).find(|text| !text.is_empty())?;
-    let (name, fix) = (&report.name, format!("`orrery migrate show --name {}`", report.name));
+    let (name, fix) =
+        (&report.name, format!("`orrery migrate show --name={}`", quote(&report.name)));
     Some(Finding::new(
         Warning,
         Code::MigrationFailing,

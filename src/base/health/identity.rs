@@ -7,7 +7,7 @@ use super::{
     Severity::{Critical, Note, Warning},
     cluster::Cluster,
 };
-use crate::proto::diagnosis::MemberReport;
+use crate::{proto::diagnosis::MemberReport, types::shell::quote};
 
 /// The advice for a process that has the data of another cluster.
 const REJOIN: &str = "To add it to this cluster, stop it, keep its data with \
@@ -30,7 +30,9 @@ fn excluded_data(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
     dirs.map(|(dir, name)| {
         let message = format!("{name} may have writes that a forced recovery left out, in {dir}.");
         let fix = format!(
-            "Run `mv {dir} {name}.lost`, and follow docs/recover/split-brain.md#if-the-sides-have-met"
+            "Run `mv -- {} {}`, and follow docs/recover/split-brain.md#if-the-sides-have-met",
+            quote(dir),
+            quote(format!("{}.lost", name.replace('/', "-")))
         );
         Finding::new(Note, Code::ExcludedData, message, &fix)
     })
@@ -76,7 +78,7 @@ fn split_brain(cluster: &Cluster<'_>, reference: &MemberReport, rival: &MemberRe
     });
     let message = format!("Two clusters accept writes: {first} and {second}.");
     let start = match reference.former_cluster_ids.contains(&rival.cluster_id) {
-        true => format!("A forced recovery has excluded {}.", names(rival)),
+        true => format!("A forced recovery has excluded {}.", names(rival).replace('`', "'")),
         false => "Check that these endpoints are meant to be one cluster.".to_owned(),
     };
     let fix = format!(

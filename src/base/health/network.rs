@@ -8,13 +8,28 @@ use super::{
     certificates::REPLACE_CERTIFICATE,
     cluster::{Cluster, ClusterMember},
 };
-use crate::proto::diagnosis::{FailureCause as Cause, PeerLink};
+use crate::proto::{
+    diagnosis::{FailureCause as Cause, PeerLink},
+    etcdserverpb::Member,
+};
 
 /// A link is slow if its round-trip time exceeds the usual one by this much, and by half.
 const SLOW_US: u64 = 100_000;
 
 /// Clock difference from which etcd warns.
 const CLOCK_OFFSET_MAX_MS: u64 = 1000;
+
+const UNLISTED: &str = "No member advertises this address, so check `--endpoints`.";
+
+/// What is known about an endpoint that has failed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Endpoint {
+    Failing,
+    /// It is silent, and not in the membership list.
+    Unlisted,
+    /// It is silent, but its member responds to others.
+    Elsewhere,
+}
 
 /// Directed links, as pairs of member IDs.
 type Links = BTreeSet<(u64, u64)>;
@@ -36,8 +51,13 @@ impl Cause {
         }
     }
 
+    /// Returns whether no process has responded, so that none may be running.
+    fn is_silent(self) -> bool {
+        matches!(self, Cause::Name | Cause::Refused | Cause::NoResponse)
+    }
+
     /// Returns the finding's code, what happened, and what to do.
-    fn explain(self) -> (Code, &'static str, &'static str) {
+    pub(super) fn explain(self) -> (Code, &'static str, &'static str) {
         match self {
             Cause::Waiting => (Code::MemberWaiting, "waits", ""),
             Cause::Expired => {
@@ -75,11 +95,12 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     findings.extend(broken_links(cluster));
     findings.extend(slow_links(cluster));
     findings.extend(clocks(cluster));
+    findings.extend(former_members(cluster));
     findings.extend(endpoints(cluster));
     findings
 }
 
-fn cause(failure: &EndpointFailure) -> Cause {
+pub(super) fn cause(failure: &EndpointFailure) -> Cause {
     failure.cause.or_from_message(&failure.error)
 }
 
@@ -87,13 +108,34 @@ fn link_error(link: &PeerLink) -> (Cause, &str) {
     (link.cause().or_from_message(&link.error), &link.error)
 }
 
+fn advertises(member: &Member, failure: &EndpointFailure) -> bool {
+    let address = |url: &str| url.rsplit("://").next().unwrap_or(url).to_owned();
+    member.client_ur_ls.iter().any(|url| address(url) == address(&failure.endpoint))
+}
+
 /// Returns the member behind a failed endpoint, if it is known.
 fn owner<'a>(cluster: &'a Cluster<'_>, failure: &EndpointFailure) -> Option<&'a ClusterMember<'a>> {
-    let address = |url: &str| url.rsplit("://").next().unwrap_or(url).to_owned();
-    let has_url = |member: &ClusterMember<'_>| {
-        member.member.client_ur_ls.iter().any(|url| address(url) == address(&failure.endpoint))
-    };
-    cluster.members.iter().find(|member| Some(member.id) == failure.member || has_url(member))
+    cluster
+        .members
+        .iter()
+        .find(|it| Some(it.id) == failure.member || advertises(&it.member, failure))
+}
+
+/// Returns the removed member behind a silent endpoint that no member has taken over.
+fn former_owner<'a>(cluster: &Cluster<'a>, failure: &EndpointFailure) -> Option<&'a Member> {
+    let former = cluster.reference?.removed_members.iter().find(|it| advertises(it, failure))?;
+    (cause(failure).is_silent() && owner(cluster, failure).is_none()).then_some(former)
+}
+
+/// Returns the most informative cause and error among the attempts to reach `member`.
+pub(super) fn failure<'a>(
+    cluster: &'a Cluster<'_>,
+    member: &ClusterMember<'_>,
+) -> (Cause, &'a str) {
+    let is_own = |f: &&EndpointFailure| owner(cluster, f).is_some_and(|m| m.id == member.id);
+    let direct = cluster.observation.failures.iter().filter(is_own).map(|f| (cause(f), &*f.error));
+    let links = cluster.members.iter().filter_map(|other| other.link(member.id));
+    direct.chain(links.map(link_error)).min().unwrap_or((Cause::NoResponse, ""))
 }
 
 fn is_unreachable(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> bool {
@@ -110,77 +152,99 @@ fn describe(subject: &str, cause: Cause, error: &str) -> String {
 
 /// Reports members that respond to nobody, grouped by region and cause.
 fn unreachable(cluster: &Cluster<'_>) -> Vec<Finding> {
-    let mut groups: BTreeMap<(&str, Cause), (Vec<&ClusterMember<'_>>, &str)> = BTreeMap::new();
+    let mut groups: BTreeMap<_, (Vec<&ClusterMember<'_>>, &str)> = BTreeMap::new();
     for member in cluster.members.iter().filter(|member| is_unreachable(cluster, member)) {
-        let is_own = |f: &&EndpointFailure| owner(cluster, f).is_some_and(|m| m.id == member.id);
-        let direct =
-            cluster.observation.failures.iter().filter(is_own).map(|f| (cause(f), &*f.error));
-        let links = cluster.members.iter().filter_map(|other| other.link(member.id));
-        let errors = direct.chain(links.map(link_error));
-        let (cause, error) = errors.min().unwrap_or((Cause::NoResponse, ""));
-        groups.entry((&member.labels.region, cause)).or_insert((Vec::new(), error)).0.push(member);
+        let (cause, error) = failure(cluster, member);
+        let key = (&member.labels.region, cause, member.member.name.is_empty());
+        groups.entry(key).or_insert((Vec::new(), error)).0.push(member);
     }
-    let finding = |((_, cause), (group, error)): ((_, Cause), (Vec<&ClusterMember<'_>>, &str))| {
+    let findings = groups.into_iter().map(|((_, cause, is_new), (group, error))| {
         let (code, _, fix) = cause.explain();
-        let removal = match cause {
-            Cause::Name | Cause::Refused | Cause::NoResponse if cluster.leader != 0 => {
-                removal(cluster, &group)
-            }
-            _ => String::new(),
-        };
-        let message = describe(&cluster.describe(&group), cause, error);
-        Finding::new(Warning, code, message, &format!("{fix}{removal}"))
-    };
-    groups.into_iter().map(finding).collect()
+        let mut fix = fix.to_owned();
+        if cause.is_silent() && cluster.leader != 0 {
+            fix += &removal(cluster, &group);
+        }
+        // A member that has never started may be a former one that was added again.
+        if let Some(advice) = cluster.earlier_data_advice().filter(|_| is_new && cause.is_silent())
+        {
+            fix = format!("{advice} {fix}");
+        }
+        Finding::new(Warning, code, describe(&cluster.describe(&group), cause, error), &fix)
+    });
+    findings.collect()
 }
 
 /// Returns the advice for members that will not return.
 fn removal(cluster: &Cluster<'_>, gone: &[&ClusterMember<'_>]) -> String {
     let kept = cluster.members.iter().filter(|member| gone.iter().all(|g| g.id != member.id));
+    let kept = Vec::from_iter(kept);
     // The absent members may have the only intact data.
-    if kept.clone().any(|member| cluster.is_corrupt(member)) {
+    if kept.iter().any(|member| cluster.is_corrupt(member)) {
         return String::new();
     }
-    match cluster.is_orrery() && cluster.members.iter().all(|m| !m.member.name.is_empty()) {
-        true => {
-            let kept = kept.map(|m| &*m.name).collect::<Vec<_>>().join(",");
-            format!(
-                " If it is gone for good: `orrery members set {kept}`. A replacement can then join \
-                 only after `orrery members clear`."
-            )
+    let shrink = match cluster.set_members_command(&kept) {
+        Some(command) => {
+            format!("`{command}`. Others can then join only after `orrery members clear`.")
         }
-        false => {
+        None => {
             let commands =
                 gone.iter().map(|member| format!("etcdctl member remove {:x}", member.id));
-            format!(" If it is gone for good: `{}`", commands.collect::<Vec<_>>().join("; "))
+            format!("`{}`", Vec::from_iter(commands).join("; "))
         }
+    };
+    match cluster.members_rejoin() {
+        true => format!(
+            " If its disk or host is lost, start it with the same settings on a new one, and it \
+             replaces itself. If it is gone for good and needs no replacement: {shrink}"
+        ),
+        false => format!(" If it is gone for good: {shrink}"),
     }
+}
+
+/// Reports the endpoints of removed members. Starting those is at best useless.
+fn former_members(cluster: &Cluster<'_>) -> Option<Finding> {
+    let former = cluster.observation.failures.iter().filter_map(|failure| {
+        Some(format!("{} ({})", former_owner(cluster, failure)?.name, failure.endpoint))
+    });
+    let former = Some(Vec::from_iter(former)).filter(|former| !former.is_empty())?;
+    let message = format!("{}: no longer a member, and not responding.", former.join(", "));
+    Some(Finding::new(Warning, Code::FormerMember, message, &cluster.former_member_advice()))
 }
 
 /// Reports failed endpoints that no finding about a member covers.
 fn endpoints(cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for failure in &cluster.observation.failures {
-        if owner(cluster, failure).is_none_or(|member| !is_unreachable(cluster, member)) {
-            let cause = cause(failure);
+        let (owner, cause) = (owner(cluster, failure), cause(failure));
+        if owner.is_some_and(|member| is_unreachable(cluster, member))
+            || former_owner(cluster, failure).is_some()
+        {
+            continue;
+        }
+        let kind = match owner {
             // An advertised URL may be meant for another network than the observer's.
-            let is_elsewhere = failure.member.is_some() && cause > Cause::Denied;
-            let detail =
-                if [Cause::Waiting, Cause::Tls].contains(&cause) { &*failure.error } else { "" };
-            groups.entry((is_elsewhere, cause, detail)).or_default().push(&failure.endpoint);
-        }
+            _ if failure.member.is_some() && cause.is_silent() => Endpoint::Elsewhere,
+            None if cause.is_silent() && !cluster.members.is_empty() => Endpoint::Unlisted,
+            Some(_) | None => Endpoint::Failing,
+        };
+        let detail =
+            if [Cause::Waiting, Cause::Tls].contains(&cause) { &*failure.error } else { "" };
+        groups.entry((kind, cause, detail)).or_default().push(&failure.endpoint);
     }
-    let finding = |((is_elsewhere, cause, error), urls): ((bool, Cause, &str), Vec<&str>)| {
+    let findings = groups.into_iter().map(|((kind, cause, error), urls)| {
         let ((code, _, fix), urls) = (cause.explain(), urls.join(", "));
-        match is_elsewhere {
-            true => {
+        let fix = match (kind, cluster.earlier_data_advice()) {
+            (Endpoint::Elsewhere, _) => {
                 let message = format!("Not reachable from here, although the members run: {urls}.");
-                Finding::new(Note, Code::EndpointUnreachable, message, "")
+                return Finding::new(Note, Code::EndpointUnreachable, message, "");
             }
-            false => Finding::new(Warning, code, describe(&urls, cause, error), fix),
-        }
-    };
-    groups.into_iter().map(finding).collect()
+            (Endpoint::Failing, _) => fix.to_owned(),
+            (Endpoint::Unlisted, None) => format!("{fix} {UNLISTED}"),
+            (Endpoint::Unlisted, Some(advice)) => format!("{UNLISTED} {advice}"),
+        };
+        Finding::new(Warning, code, describe(&urls, cause, error), &fix)
+    });
+    findings.collect()
 }
 
 /// Returns the links between running members for which `matches` holds.

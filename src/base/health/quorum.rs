@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Code, Finding,
+    Code, Finding, Observation,
     Severity::{Critical, Note, Warning},
     cluster::{Cluster, ClusterMember},
-    format_age,
+    format_age, network,
 };
-use crate::proto::diagnosis::MemberReport;
+use crate::{
+    proto::diagnosis::{FailureCause as Cause, MemberReport},
+    types::shell::quote,
+};
 
 /// Recent leader changes that are reported as instability, as by etcd's alert.
 const LEADER_CHANGES_MAX: u64 = 4;
@@ -24,10 +27,7 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
 }
 
 fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
-    let Some(reference) = cluster.reference else {
-        let fix = "Start the members, or correct `--endpoints` and the TLS flags.";
-        return Some(Finding::new(Critical, Code::NoMember, "No member responds.".to_owned(), fix));
-    };
+    let Some(reference) = cluster.reference else { return Some(no_member(cluster)) };
     if cluster.leader != 0 {
         return leader_change(cluster, reference);
     }
@@ -46,7 +46,14 @@ fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
             true => "run `orrery recover`",
             false => "restore a snapshot with `etcdutl snapshot restore`",
         };
-        let fix = format!("Start the other voters. If their data is lost, {recover}.");
+        let absent = cluster.voters().filter(|member| cluster.is_alive(member) != Some(true));
+        let fix = match absent.map(|member| network::failure(cluster, member).0).min() {
+            // Those voters run and have their data, so a recovery would split the cluster.
+            Some(cause @ (Cause::Expired | Cause::Tls)) => {
+                format!("Other voters run, but {}. {}", cause.explain().1, cause.explain().2)
+            }
+            _ => format!("Start the other voters. If their data is lost, {recover}."),
+        };
         return Some(Finding::new(Critical, Code::NoQuorum, message, &fix));
     }
     let policy = reference.region_policy.as_ref();
@@ -56,6 +63,30 @@ fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
     };
     let message = format!("There is no leader, although {alive} of {voters} voters respond.");
     Some(Finding::new(Critical, Code::NoLeader, message, fix))
+}
+
+/// Processes that respond with an error are running, and need not be started.
+fn no_member(cluster: &Cluster<'_>) -> Finding {
+    let Observation { failures, certificates, now, .. } = cluster.observation;
+    let cause = match failures.iter().map(network::cause).min() {
+        // A server need not say why it rejects a certificate.
+        Some(Cause::Tls) if certificates.iter().any(|it| it.end < *now) => Some(Cause::Expired),
+        cause => cause,
+    };
+    let (message, fix) = match cause {
+        Some(cause @ (Cause::Expired | Cause::Tls)) => {
+            (format!("No member can be reached: {}.", cause.explain().1), cause.explain().2)
+        }
+        Some(Cause::Waiting) => (
+            "No member serves yet.".to_owned(),
+            "The next findings say what the running processes wait for.",
+        ),
+        _ => (
+            "No member responds.".to_owned(),
+            "Start the members, or correct `--endpoints` and the TLS flags.",
+        ),
+    };
+    Finding::new(Critical, Code::NoMember, message, fix)
 }
 
 fn leader_change(cluster: &Cluster<'_>, report: &MemberReport) -> Option<Finding> {
@@ -97,8 +128,12 @@ fn layout(cluster: &Cluster<'_>) -> Vec<Finding> {
     let missing = wanted.filter(|name| cluster.members.iter().all(|member| member.name != **name));
     if let missing @ [_, ..] = &missing.map(String::as_str).collect::<Vec<_>>()[..] {
         let message = format!("Wanted, but not joined: {}.", missing.join(", "));
-        let fix = "Start them. If they run, add them to `--endpoints` to see why they do not join.";
-        findings.push(Finding::new(Warning, Code::MemberMissing, message, fix));
+        let check = "If they run, add them to `--endpoints` to see why they do not join.";
+        let fix = match cluster.earlier_data_advice() {
+            Some(advice) => format!("{check} {advice}"),
+            None => format!("Start them. {check}"),
+        };
+        findings.push(Finding::new(Warning, Code::MemberMissing, message, &fix));
     }
     if voters > 0 && voters % 2 == 0 {
         let message = format!("{voters} voters tolerate no more failures than {}.", voters - 1);
@@ -138,7 +173,7 @@ fn releases(cluster: &Cluster<'_>) -> Option<Finding> {
         format!("The members run different releases: {}.", Vec::from_iter(releases).join(", "));
     let statuses = || cluster.reporting().filter_map(|(_, report)| report.care.as_ref());
     let in_use = statuses().map(|status| status.noted_format).max().unwrap_or_default();
-    let outdated = Vec::from_iter(statuses().filter(|s| s.format < in_use).map(|s| &*s.name));
+    let outdated = Vec::from_iter(statuses().filter(|s| s.format < in_use).map(|s| quote(&s.name)));
     let fix = match outdated.join(", ").as_str() {
         "" => "Finish the rolling upgrade.".to_owned(),
         names => {

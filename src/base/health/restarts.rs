@@ -4,7 +4,7 @@
 use super::{Code, Finding, Severity::Warning, cluster::Cluster};
 
 /// Findings whose advice restarts members that are healthy.
-const ADVISE_RESTART: [Code; 8] = [
+const ADVISE_RESTART: [Code; 9] = [
     Code::AuditEnded,
     Code::KeyFileChanged,
     Code::NoBackup,
@@ -12,6 +12,7 @@ const ADVISE_RESTART: [Code; 8] = [
     Code::NotEncrypted,
     Code::PeersUnverified,
     Code::ReleasesDiffer,
+    Code::SecretWeak,
     Code::SharedCa,
 ];
 

@@ -32,7 +32,7 @@ const CHECKS: [Check; 4] = [
     (
         Code::SharedCa,
         |open| open.clients_may_join,
-        "One CA signs for clients and peers, so a client can act as a member",
+        "One CA signs for clients and peers, or may do so, and a client can then act as a member",
         "Restart the members one at a time with `--peer-cert-allowed-cn=NAMES`, the common names of \
          all peer certificates.",
     ),
@@ -51,14 +51,49 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
         };
         Some(Finding::new(Note, code, message, fix))
     };
+    // It has the same cause and advice as the note about the shared CA.
+    let joins = joins_without_token(cluster);
+    let replaced = joins.as_ref().map(|warning| warning.code);
     CHECKS
         .into_iter()
+        .filter(|(code, ..)| Some(*code) != replaced)
         .filter_map(finding)
         .chain(audit_failures(cluster))
         .chain(audit_ended(cluster))
         .chain(encryption(cluster))
+        .chain(former_keys(cluster))
         .chain(key_files(cluster))
+        .chain(weak_secrets(cluster))
+        .chain(joins)
         .collect()
+}
+
+/// Reports members that are set to replace each other automatically, but reject all joins.
+fn joins_without_token(cluster: &Cluster<'_>) -> Option<Finding> {
+    let affected = cluster.reporting().filter(|(_, report)| {
+        let has = |flag: &str| report.care.iter().flat_map(|care| &care.flags).any(|f| f == flag);
+        report.exposure.is_some_and(|open| open.clients_may_join)
+            && ["members", "members-file", "join"].into_iter().any(has)
+            && !has("join-token-file")
+    });
+    let names = Vec::from_iter(affected.map(|(member, _)| &*member.name)).join(", ");
+    let message = format!("{names}: joins need a token, because a client may pass as a peer.");
+    let fix = "Restart the members one at a time with `--peer-cert-allowed-cn=NAMES`, the common \
+               names of all peer certificates, or with `--join-token-file=FILE`.";
+    (!names.is_empty()).then(|| Finding::new(Warning, Code::SharedCa, message, fix))
+}
+
+/// Reports data that was set aside, and that a master key from before a rotation still opens.
+fn former_keys(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
+    cluster.reporting().flat_map(|(member, report)| {
+        let status = report.care.iter().flat_map(|care| &care.encryption);
+        status.flat_map(|status| &status.former_key_errors).map(move |error| {
+            let message = format!("{} cannot finish a key rotation: {error}.", member.name);
+            let fix = "Move that directory to encrypted storage, or give the member the old master \
+                       key again, after the current one.";
+            Finding::new(Warning, Code::EncryptionStalled, message, fix)
+        })
+    })
 }
 
 /// Members often share a file, so there is one finding per description.
@@ -67,6 +102,19 @@ fn key_files(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
         let fix = "Put the earlier file back. To change the key, give all members the new file, \
                    and restart them one at a time.";
         Finding::new(Warning, Code::KeyFileChanged, format!("{names}: {change}."), fix)
+    })
+}
+
+fn weak_secrets(cluster: &Cluster<'_>) -> impl Iterator<Item = Finding> {
+    cluster.group_by(|report| &report.weak_secrets).map(|(weakness, names)| {
+        let fix = match weakness.starts_with("--backup-key-file") {
+            true => "Rotate the key: docs/operate/backup.md#rotate-the-key",
+            false => {
+                "Give all members a token from `openssl rand -hex 32`, and restart them one at a \
+                 time."
+            }
+        };
+        Finding::new(Warning, Code::SecretWeak, format!("{names}: {weakness}."), fix)
     })
 }
 
@@ -114,8 +162,8 @@ fn encryption(cluster: &Cluster<'_>) -> Vec<Finding> {
         }
         if !status.weak_master_key.is_empty() {
             let message = format!("{name} has a weak master key: {}.", status.weak_master_key);
-            let fix =
-                "Rotate the master key and the data keys: docs/operate/encryption.md#rotate-keys";
+            let fix = "Rotate the master key, in a file outside the data directory: \
+                       docs/operate/encryption.md#rotate-keys";
             add(Warning, Code::MasterKeyWeak, message, fix);
         }
         if !status.rewrite_error.is_empty() {

@@ -1,5 +1,7 @@
 //! Tests of the findings, on a cluster of five members in three regions.
 
+mod history;
+
 use super::*;
 use crate::proto::diagnosis::FailureCause;
 use crate::proto::{
@@ -187,7 +189,8 @@ fn split_brain_is_critical_and_the_recovered_side_is_the_reference() {
     (survivor.cluster_id, survivor.former_cluster_ids) = (8, vec![7]);
     let expected = "Two clusters accept writes: e (cluster 8, revision 0) and a, b, c, d (cluster 7, \
                     revision 0). A forced recovery has excluded a, b, c, d.";
-    assert_eq!(check(&observation, Some(0), &[expected]).verdict, Verdict::NotServing);
+    let expected = [expected, "e is the only voter left after a forced recovery"];
+    assert_eq!(check(&observation, Some(0), &expected).verdict, Verdict::NotServing);
 }
 
 #[test]
@@ -296,4 +299,105 @@ fn stalled_member_is_not_said_to_catch_up() {
     observation.reports[0].committed = 9000;
     observation.reports[1..].iter_mut().for_each(|report| report.applied = 9000);
     check(&observation, Some(1), &["a has applied nothing to its data disk for 12 s."]);
+}
+
+fn failure(endpoint: &str, cause: FailureCause) -> EndpointFailure {
+    EndpointFailure { endpoint: endpoint.to_owned(), member: None, error: "x".to_owned(), cause }
+}
+
+fn find(observation: &Observation, code: Code) -> Option<Finding> {
+    observation.assess().findings.into_iter().find(|finding| finding.code == code)
+}
+
+fn for_each_care(observation: &mut Observation, change: impl Fn(&mut MemberCare)) {
+    observation.reports.iter_mut().flat_map(|report| &mut report.care).for_each(change);
+}
+
+#[test]
+fn running_members_are_not_to_be_started_or_recovered() {
+    let first = |cause, end| {
+        let own = CertificateEnd { of: "--cert".to_owned(), end, lifetime: 0 };
+        let failures = vec![failure("a:1", FailureCause::Refused), failure("b:1", cause)];
+        let observation = Observation { failures, certificates: vec![own], ..Default::default() };
+        observation.assess().findings.remove(0).message
+    };
+    let expired = "No member can be reached: a certificate has expired.";
+    assert_eq!(first(FailureCause::Expired, i64::MAX), expired);
+    assert_eq!(first(FailureCause::Tls, -1), expired);
+    assert_eq!(first(FailureCause::Tls, i64::MAX), "No member can be reached: TLS fails.");
+    assert_eq!(first(FailureCause::Waiting, i64::MAX), "No member serves yet.");
+    assert_eq!(first(FailureCause::Refused, -1), "No member responds.");
+    let fix = find(&without(&[3, 4, 5], "certificate expired"), Code::NoQuorum).unwrap().fix;
+    assert!(fix.starts_with("Other voters run, but a certificate has expired. Renew"), "{fix}");
+}
+
+#[test]
+fn dead_member_replaces_itself_if_members_can_join() {
+    let mut observation = without(&[3], "connection refused");
+    let replaces =
+        |it: &Observation| find(it, Code::MemberDown).unwrap().fix.contains("replaces itself");
+    assert!(!replaces(&observation));
+    for_each_care(&mut observation, |care| care.flags = vec!["members-file".to_owned()]);
+    assert!(replaces(&observation));
+}
+
+#[test]
+fn names_in_commands_stay_one_word() {
+    let command = |name: &str, code| {
+        let mut observation = without(&[3], "connection refused");
+        for report in &mut observation.reports {
+            report.members[0].member.as_mut().unwrap().name = name.to_owned();
+        }
+        observation.reports[0].excluded_data = vec!["/my data".to_owned()];
+        observation.quotas = vec![PrefixQuotaUse { prefix: name.to_owned(), percent: 99 }];
+        find(&observation, code).unwrap().fix.split('`').nth(1).unwrap().to_owned()
+    };
+    assert_eq!(command("a;>x", Code::MemberDown), "orrery members set 'a;>x,b,e,d'");
+    assert_eq!(command("a`", Code::MemberDown), r"orrery members set 'a'$'\140'',b,e,d'");
+    // `orrery members set` would take these for other members, or for a flag.
+    for name in ["a,c", "c", "-a"] {
+        assert_eq!(command(name, Code::MemberDown), "etcdctl member remove 3");
+    }
+    assert_eq!(command("../$a", Code::ExcludedData), "mv -- '/my data' '..-$a.lost'");
+    assert!(command("/$a", Code::PrefixQuota).contains(" --limit='/$a' "));
+}
+
+#[test]
+fn finds_a_leader_outside_the_write_region() {
+    use crate::proto::region::{Account, Location};
+
+    let fix = |mut observation: Observation, order: [&str; 3]| {
+        let location = |name: &str| Location {
+            location_name: name.to_owned(),
+            offline: name == "north",
+            ..Location::default()
+        };
+        let policy = Account { locations: order.map(location).into(), ..Account::default() };
+        observation.reports.iter_mut().for_each(|it| it.region_policy = Some(policy.clone()));
+        find(&observation, Code::LeaderOutsideWriteRegion).map(|finding| finding.fix)
+    };
+    assert_eq!(fix(healthy(), ["north", "east", "west"]), None);
+    let order = ["west", "east", "north"];
+    assert!(fix(healthy(), order).unwrap().ends_with("`orrery region failover --to=west`."));
+    let lost = fix(without(&[3, 4], "x"), order).unwrap();
+    assert!(lost.ends_with("`orrery region failover --to=east`."), "{lost}");
+}
+
+#[test]
+fn finds_an_audit_log_without_auditing() {
+    use crate::proto::audit::{AuditSet, AuditStatus};
+
+    let severity = |directory: &str, enabled, sequence, hash: &str| {
+        let config = Some(AuditSet { enabled, ..AuditSet::default() });
+        let (directory, hash) = (directory.to_owned(), hash.to_owned());
+        let status = AuditStatus { config, sequence, directory, hash, ..AuditStatus::default() };
+        let mut observation = healthy();
+        for_each_care(&mut observation, |care| care.audit = Some(status.clone()));
+        find(&observation, Code::AuditDisabled).map(|finding| finding.severity)
+    };
+    assert_eq!(severity("/audit", false, 0, ""), Some(Severity::Warning));
+    assert_eq!(severity("/audit", false, 2, "ab"), Some(Severity::Note));
+    assert_eq!(severity("/audit", true, 1, "ab"), None);
+    assert_eq!(severity("/audit", false, 0, "ab"), None, "audit-ended covers it");
+    assert_eq!(severity("", false, 0, ""), None);
 }

@@ -10,12 +10,20 @@ use std::{collections::HashMap, sync::LazyLock};
 use chrono::{DateTime, SecondsFormat};
 use prost::encoding::decode_varint;
 
-use super::{Fields, is_omitted, join_path, text};
+use super::{Field, as_text, checksum, quote};
 
-const MAGIC: &[u8] = b"k8s\0";
+pub(super) const MAGIC: &[u8] = b"k8s\0";
 
 /// Recursion limit, above the nesting depth of any kind.
 const DEPTH_MAX: usize = 32;
+
+/// An object is not decoded if its fields need more memory than this multiple of its size, and a
+/// constant. Each field repeats the names above it, so the size could otherwise be quadratic.
+const EXPANSION_MAX: usize = 32;
+const EXTRA_BYTES_MAX: usize = 256 << 10;
+
+/// Left out, as by kubectl.
+const OMITTED: &str = "metadata.managedFields";
 
 /// Maps (message, field number) to (field name, type).
 type Schema = HashMap<(&'static str, u64), (&'static str, &'static str)>;
@@ -37,17 +45,28 @@ enum Wire<'a> {
     Bytes(&'a [u8]),
 }
 
+/// Lists the fields of an object. Its methods return `None` once `bytes_left` is used up.
+struct Decoder {
+    fields: Vec<Field>,
+    /// The position of the next field.
+    next: Field,
+    bytes_left: usize,
+}
+
 /// Decodes a Kubernetes protobuf object, or returns `None` if `value` is not one.
-pub(super) fn fields(value: &[u8]) -> Option<Fields> {
+pub(super) fn fields(value: &[u8]) -> Option<Vec<Field>> {
     let envelope = parse(value.strip_prefix(MAGIC)?)?;
     let type_meta = parse(bytes(&envelope, 1))?;
     let (version, kind) = (text(bytes(&type_meta, 1)), text(bytes(&type_meta, 2)));
     let (object, message) = (parse(bytes(&envelope, 2))?, format!("{version}/{kind}"));
-    let mut fields = vec![("apiVersion".to_owned(), version), ("kind".to_owned(), kind)];
+    let bytes_left = value.len() * EXPANSION_MAX + EXTRA_BYTES_MAX;
+    let mut decoder = Decoder { fields: Vec::new(), next: Field::default(), bytes_left };
+    decoder.member("apiVersion", |decoder| decoder.push(version))?;
+    decoder.member("kind", |decoder| decoder.push(kind))?;
     // Field 1 is the metadata in every kind, including unknown ones.
     let message = if SCHEMA.contains_key(&(&*message, 1)) { &message } else { "Object" };
-    walk(("", 0), message, &object, &mut fields);
-    Some(fields)
+    decoder.message(message, &object, 0)?;
+    Some(decoder.fields)
 }
 
 /// Returns the manager of the latest entry in `metadata.managedFields`.
@@ -86,50 +105,108 @@ fn bytes<'a>(fields: &[(u64, Wire<'a>)], number: u64) -> &'a [u8] {
     if let Some(Wire::Bytes(bytes)) = find(fields, number) { bytes } else { &[] }
 }
 
-fn walk((path, depth): (&str, usize), ty: &str, fields: &[(u64, Wire<'_>)], out: &mut Fields) {
-    let mut counts: HashMap<u64, usize> = HashMap::new();
-    for (number, value) in fields {
-        let unknown = format!("#{number}");
-        let (name, kind) = SCHEMA.get(&(ty, *number)).copied().unwrap_or((&unknown, ""));
-        let (path, count) = (join_path(path, name), counts.entry(*number).or_default());
-        let i = std::mem::replace(count, *count + 1);
-        match (kind.split_at_checked(2), value) {
-            _ if is_omitted(&path) => {}
-            (Some(("[]", kind)), _) => emit((format!("{path}[{i}]"), depth), kind, *value, out),
-            (Some(("{}", kind)), Wire::Bytes(entry)) => {
-                let entry = parse(entry).unwrap_or_default();
-                let (path, value) = (join_path(&path, &text(bytes(&entry, 1))), bytes(&entry, 2));
-                match value {
-                    [] => out.push((path, String::new())),
-                    _ => emit((path, depth), kind, Wire::Bytes(value), out),
-                }
-            }
-            _ => emit((path, depth), kind, *value, out),
-        }
-    }
+/// Returns whether `value` is what Kubernetes writes for a field that is not set.
+fn is_unset(kind: &str, value: Wire<'_>) -> bool {
+    matches!(
+        (kind, value),
+        ("s" | "x" | "t" | "", Wire::Bytes([])) | ("i" | "b" | "", Wire::Number(0))
+    )
 }
 
-fn emit((path, depth): (String, usize), kind: &str, value: Wire<'_>, out: &mut Fields) {
-    let rendered = match (kind, value) {
-        ("i" | "b" | "", Wire::Number(0)) | (_, Wire::Bytes([])) => return,
-        ("b" | "B", Wire::Number(number)) => (number != 0).to_string(),
-        (_, Wire::Number(number)) => number.cast_signed().to_string(),
-        ("s" | "x", Wire::Bytes(value)) => text(value),
-        ("", Wire::Bytes(value)) if !value.iter().any(u8::is_ascii_control) => text(value),
-        (_, Wire::Bytes(value)) => match (kind, parse(value).filter(|_| depth < DEPTH_MAX)) {
-            (_, None) => text(value),
-            ("q", Some(parts)) => text(bytes(&parts, 1)),
-            ("n", Some(parts)) => match (bytes(&parts, 3), find(&parts, 2)) {
-                ([], Some(Wire::Number(number))) => number.cast_signed().to_string(),
-                (name, _) => text(name),
+fn number(fields: &[(u64, Wire<'_>)], tag: u64) -> i64 {
+    if let Some(Wire::Number(number)) = find(fields, tag) { number.cast_signed() } else { 0 }
+}
+
+fn text(bytes: &[u8]) -> String {
+    as_text(bytes).map_or_else(|| checksum(bytes), str::to_owned)
+}
+
+impl Decoder {
+    fn message(&mut self, ty: &str, fields: &[(u64, Wire<'_>)], depth: usize) -> Option<()> {
+        let mut counts: HashMap<u64, usize> = HashMap::new();
+        for &(number, value) in fields {
+            let unknown = format!("#{number}");
+            let (name, kind) = SCHEMA.get(&(ty, number)).copied().unwrap_or((&unknown, ""));
+            let count = counts.entry(number).or_default();
+            let index = std::mem::replace(count, *count + 1);
+            self.member(name, |this| match (kind.split_at_checked(2), value) {
+                _ if this.next.path == OMITTED => Some(()),
+                (Some(("[]", kind)), _) => this.within(&format!("[{index}]"), "[]", |this| {
+                    this.next.items_begun += 1;
+                    this.present(kind, value, depth)
+                }),
+                (Some(("{}", kind)), Wire::Bytes(entry)) => {
+                    let entry = parse(entry).unwrap_or_default();
+                    let value = find(&entry, 2).unwrap_or(Wire::Bytes(&[]));
+                    this.member(&quote(bytes(&entry, 1)), |this| this.present(kind, value, depth))
+                }
+                _ if is_unset(kind, value) => Some(()),
+                // An embedded message has no name of its own.
+                _ if name.is_empty() => this.value(kind, value, depth),
+                _ => this.present(kind, value, depth),
+            })?;
+        }
+        Some(())
+    }
+
+    /// Adds a value even if it is empty: an empty selector or rule matches everything.
+    fn present(&mut self, kind: &str, value: Wire<'_>, depth: usize) -> Option<()> {
+        let count = self.fields.len();
+        self.value(kind, value, depth)?;
+        if self.fields.len() == count { self.push("{}".to_owned()) } else { Some(()) }
+    }
+
+    fn value(&mut self, kind: &str, value: Wire<'_>, depth: usize) -> Option<()> {
+        let text = match (kind, value) {
+            ("b" | "B", Wire::Number(number)) => (number != 0).to_string(),
+            (_, Wire::Number(number)) => number.cast_signed().to_string(),
+            ("s" | "x", Wire::Bytes(value)) => text(value),
+            ("", Wire::Bytes(value)) if !value.iter().any(u8::is_ascii_control) => text(value),
+            (_, Wire::Bytes(value)) => match (kind, parse(value).filter(|_| depth < DEPTH_MAX)) {
+                (_, None) => text(value),
+                ("q", Some(parts)) => text(bytes(&parts, 1)),
+                ("n", Some(parts)) => match bytes(&parts, 3) {
+                    [] => number(&parts, 2).to_string(),
+                    name => format!("\"{}\"", text(name)),
+                },
+                ("t", Some(parts)) => {
+                    let nanos = u32::try_from(number(&parts, 2)).unwrap_or_default();
+                    let time = DateTime::from_timestamp(number(&parts, 1), nanos);
+                    time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::AutoSi, true)
+                }
+                (message, Some(parts)) => return self.message(message, &parts, depth + 1),
             },
-            ("t", Some(parts)) => {
-                let Some(Wire::Number(secs)) = find(&parts, 1) else { return };
-                let time = DateTime::from_timestamp(secs.cast_signed(), 0).unwrap_or_default();
-                time.to_rfc3339_opts(SecondsFormat::Secs, true)
-            }
-            (message, Some(parts)) => return walk((&path, depth + 1), message, &parts, out),
-        },
-    };
-    out.push((path, rendered));
+        };
+        self.push(text)
+    }
+
+    fn member(&mut self, name: &str, add: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {
+        let dot = if self.next.path.is_empty() || name.is_empty() { "" } else { "." };
+        let suffix = [dot, name].concat();
+        self.within(&suffix, &suffix, add)
+    }
+
+    /// Calls `add` with the path and the pattern extended.
+    fn within(
+        &mut self,
+        path: &str,
+        pattern: &str,
+        add: impl FnOnce(&mut Self) -> Option<()>,
+    ) -> Option<()> {
+        let (path_length, pattern_length) = (self.next.path.len(), self.next.pattern.len());
+        self.next.path += path;
+        self.next.pattern += pattern;
+        add(self)?;
+        self.next.path.truncate(path_length);
+        self.next.pattern.truncate(pattern_length);
+        Some(())
+    }
+
+    fn push(&mut self, value: String) -> Option<()> {
+        let size = size_of::<Field>() + 2 * self.next.path.len() + value.len();
+        self.bytes_left = self.bytes_left.checked_sub(size)?;
+        self.fields.push(Field { value, ..self.next.clone() });
+        self.next.items_begun = 0;
+        Some(())
+    }
 }

@@ -1,7 +1,7 @@
 //! The CAs of a certificate directory: one for servers and clients, and one for peers.
 //!
-//! They are separate because any certificate that the peer listeners trust can join the cluster as
-//! a voter, which a client certificate must not allow.
+//! They are separate because any certificate that the peer listeners trust can act as a member,
+//! which a client certificate must not allow.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -15,7 +15,11 @@ use std::{fs, os::unix::fs::symlink, path::Path};
 
 use rustls::pki_types::CertificateDer;
 
-use super::{CertificateAuthority, Error, generate::write, read};
+use super::{
+    CertificateAuthority, Error,
+    generate::{YEAR, write},
+    read,
+};
 
 /// The file for `--trusted-ca-file`.
 pub const CLIENT_CA_FILE: &str = "client-ca.crt";
@@ -24,6 +28,11 @@ pub const CLIENT_CA_FILE: &str = "client-ca.crt";
 pub const PEER_CA_FILE: &str = "peer-ca.crt";
 
 const CA_FILE: &str = "ca.crt";
+const PEER_KEY_FILE: &str = "peer-ca.key";
+
+/// A new CA is valid for twice as long as its certificates, so that they can be renewed, and for at
+/// least this many years.
+const CA_YEARS_MIN: u32 = 20;
 
 /// Signs the certificates of one cluster.
 pub struct CaSet {
@@ -33,20 +42,19 @@ pub struct CaSet {
 
 impl CaSet {
     /// All files that [`CaSet::open_or_create`] may create.
-    pub const FILES: [&str; 5] = [CA_FILE, "ca.key", CLIENT_CA_FILE, PEER_CA_FILE, "peer-ca.key"];
+    pub const FILES: [&str; 5] = [CA_FILE, "ca.key", CLIENT_CA_FILE, PEER_CA_FILE, PEER_KEY_FILE];
 
     /// Opens the CAs in `dir`, creating both if there is no `ca.crt`. An existing `ca.crt` is never
-    /// modified, and keeps signing for peers unless a peer CA exists or `separate` is set.
+    /// modified, and keeps signing for peers unless a peer CA exists or `separate` is set. `years`
+    /// is the validity of the certificates to issue.
     ///
     /// # Errors
-    /// Fails if a file is invalid or cannot be read or written.
+    /// Fails if a file is invalid or cannot be read or written, or the peer CA's key is missing.
     pub fn open_or_create(dir: &Path, years: u32, separate: bool) -> Result<CaSet, Error> {
-        let clients = CertificateAuthority::open_or_create(dir, years)?;
+        let clients = CertificateAuthority::open_or_create(dir, ca_years(years))?;
         let path = dir.join(PEER_CA_FILE);
         let io_err = |error| Error::Write { path: path.clone(), error };
-        // Copying the directory may have turned the symlink into a regular file.
-        let is_shared = !dir.join("peer-ca.key").exists()
-            && (!path.exists() || have_common_ca(&path, &dir.join(CA_FILE)));
+        let is_shared = !has_peer_ca(dir, &clients)?;
         let peers = if is_shared && !separate && !clients.is_new() {
             if !path.exists() {
                 symlink(CA_FILE, &path).map_err(io_err)?;
@@ -69,16 +77,23 @@ impl CaSet {
         if fs::read_to_string(&path).ok().as_deref() != Some(client_pem) {
             write(&path, client_pem, 0o644)?;
         }
-        Ok(CaSet { clients, peers })
+        Ok(CaSet { clients, peers }.issuing_for(years))
     }
 
     /// Opens the CAs of a directory that has them, and leaves the files of trusted CAs alone.
     ///
     /// # Errors
-    /// Fails if a file is invalid or cannot be read.
+    /// Fails if a file is invalid or cannot be read, or the peer CA's key is missing.
     pub fn open(dir: &Path, years: u32) -> Result<CaSet, Error> {
-        let peers = dir.join("peer-ca.key").exists().then(|| peer_ca(dir, years)).transpose()?;
-        Ok(CaSet { clients: CertificateAuthority::open_or_create(dir, years)?, peers })
+        let clients = CertificateAuthority::open_or_create(dir, ca_years(years))?;
+        let peers = has_peer_ca(dir, &clients)?.then(|| peer_ca(dir, years)).transpose()?;
+        Ok(CaSet { clients, peers }.issuing_for(years))
+    }
+
+    /// Sets the validity of the certificates to issue.
+    pub fn issuing_for(self, years: u32) -> CaSet {
+        let set = |ca: CertificateAuthority| ca.issuing_for(YEAR * years);
+        CaSet { clients: set(self.clients), peers: self.peers.map(set) }
     }
 
     /// Returns the CA for server and client certificates.
@@ -97,13 +112,32 @@ impl CaSet {
     }
 }
 
+/// Returns whether the peers have their own CA. Fails if they do and its key is missing, because
+/// they would reject a certificate from `clients`.
+fn has_peer_ca(dir: &Path, clients: &CertificateAuthority) -> Result<bool, Error> {
+    let (bundle, key) = (dir.join(PEER_CA_FILE), dir.join(PEER_KEY_FILE));
+    if key.exists() {
+        return Ok(true);
+    }
+    let roots = |name| read::roots("", &dir.join(name)).unwrap_or_default();
+    let is_separate = match bundle.exists() {
+        // Copying the directory may have turned the symlink into a regular file.
+        true => !clients.is_in(&roots(PEER_CA_FILE)),
+        false => {
+            let client_cas = roots(CLIENT_CA_FILE);
+            clients.is_in(&client_cas) && roots(CA_FILE).len() > client_cas.len()
+        }
+    };
+    let reason = "is missing; the peers have their own CA, so return its key and certificate";
+    if is_separate { Err(Error::InvalidCa { path: key, reason: reason.into() }) } else { Ok(false) }
+}
+
 fn peer_ca(dir: &Path, years: u32) -> Result<CertificateAuthority, Error> {
-    CertificateAuthority::open_named(
-        dir,
-        "peer-ca",
-        "orrery peer CA",
-        super::generate::YEAR * years,
-    )
+    CertificateAuthority::open_named(dir, "peer-ca", "orrery peer CA", YEAR * ca_years(years))
+}
+
+fn ca_years(certificate_years: u32) -> u32 {
+    CA_YEARS_MIN.max(2 * certificate_years)
 }
 
 /// Parses `pem`, which was read from `path`.

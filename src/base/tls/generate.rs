@@ -4,7 +4,7 @@ use std::{
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt,
     path::Path,
-    time::{Duration, SystemTime},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use pem::{EncodeConfig, LineEnding, Pem};
@@ -121,7 +121,8 @@ impl CertificateAuthority {
         self.is_new
     }
 
-    /// Issues a certificate, and writes `NAME.crt` and `NAME.key` to `dir`.
+    /// Issues a certificate, and writes `NAME.crt` and `NAME.key` to `dir`. It expires no later
+    /// than the CA, so that its date shows how long it is accepted.
     pub fn issue(
         &self,
         dir: &Path,
@@ -142,6 +143,9 @@ impl CertificateAuthority {
         group: Option<&str>,
     ) -> Result<CertPair, Error> {
         let mut params = params(hosts, self.validity, usage)?;
+        if self.is_valid() {
+            params.not_after = params.not_after.min(self.expiry().into());
+        }
         if let Some(group) = group {
             params.distinguished_name.push(DnType::OrganizationName, group);
         }
@@ -169,6 +173,28 @@ impl CertificateAuthority {
     /// Returns true if the CA's own certificate is currently valid.
     pub fn is_valid(&self) -> bool {
         self.certificate.is_valid_at(UnixTime::now())
+    }
+
+    /// Returns when the CA's own certificate expires.
+    pub fn expiry(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs((*self.certificate.valid.end()).try_into().unwrap_or(0))
+    }
+
+    /// Returns true if the CA expires before the validity of a new certificate has passed.
+    pub fn shortens_certificates(&self) -> bool {
+        self.expiry() < SystemTime::now() + self.validity
+    }
+
+    /// Returns true if `bundle` has the CA's own certificate.
+    pub(super) fn is_in(&self, bundle: &[Certificate]) -> bool {
+        bundle.iter().any(|ca| ca.der == self.certificate.der)
+    }
+
+    /// Returns the validity of `cert` in whole years, rounded up, if this CA signed it.
+    pub fn issued_years(&self, cert: &Path) -> Option<u32> {
+        let (start, end) = self.signed(cert)?.valid.into_inner();
+        let seconds = end.abs_diff(start).saturating_sub(BACKDATE.as_secs());
+        seconds.div_ceil(YEAR.as_secs()).max(1).try_into().ok()
     }
 
     fn signed(&self, cert: &Path) -> Option<Certificate> {

@@ -43,7 +43,7 @@ pub fn finish(outcome: Result<String, Failure>) -> anyhow::Result<ExitCode> {
     match outcome {
         Ok(text) => Ok(super::print(&text)),
         Err(Failure { exit, message, .. }) => {
-            eprintln!("Error: {message}");
+            crate::eprintln!("Error: {message}");
             Ok(ExitCode::from(exit as u8))
         }
     }

@@ -1,5 +1,7 @@
 //! Plain-text table formatting.
 
+use super::terminal::escape_line;
+
 pub struct Column {
     heading: &'static str,
     align_right: bool,
@@ -22,6 +24,7 @@ pub fn table<const COLUMNS: usize>(
     rows: impl IntoIterator<Item = [String; COLUMNS]>,
 ) -> String {
     let headings = columns.each_ref().map(|column| column.heading.to_owned());
+    let rows = rows.into_iter().map(|row| row.map(|cell| escape_line(&cell).into_owned()));
     let lines: Vec<[String; COLUMNS]> = std::iter::once(headings).chain(rows).collect();
     let widths: [usize; COLUMNS] = std::array::from_fn(|i| {
         lines.iter().map(|line| line[i].chars().count()).max().unwrap_or(0)
@@ -50,6 +53,12 @@ mod tests {
     #[test]
     fn handles_very_wide_cells() {
         assert_eq!(table([Column::right("A")], [["x".repeat(70_000)]]).len(), 2 * 70_001);
+    }
+
+    #[test]
+    fn a_cell_cannot_start_a_row() {
+        let text = table([Column::right("A")], [["a\nb".to_owned()]]);
+        assert_eq!(text, "       A\na\\u000ab\n");
     }
 
     #[test]

@@ -50,6 +50,15 @@ impl Format {
     pub fn to_wire(self) -> u32 {
         u32::from(self.0)
     }
+
+    /// Returns what an operator must know about a change that activates this format.
+    pub fn notice(self) -> String {
+        let release = if self > Format::AUDIT { "0.2.0" } else { "0.1.0" };
+        format!(
+            "this change activates command format {self} for good, which rules out a rollback to \
+             release {release}"
+        )
+    }
 }
 
 impl Default for Format {

@@ -88,6 +88,7 @@ impl Arguments {
         let all = History::all(&store).await.map_err(failed)?;
         let mut restore = ClusterRestore::plan(&history, &all, self.to, self.fallback).await?;
         restore.bump = self.bump_revision.unwrap_or(restore.bump);
+        self.check_encryption(&restore)?;
         let plan = Plan { restore, clusters: all.iter().map(|history| history.cluster).collect() };
         let report = &mut Report::new(self.output.format);
         if self.dry_run {
@@ -120,6 +121,23 @@ impl Arguments {
         Ok(String::new())
     }
 
+    /// Fails if the result would be in plaintext without the operator's choice.
+    fn check_encryption(&self, restore: &ClusterRestore) -> Result<(), Failure> {
+        if self.dry_run {
+            return Ok(());
+        }
+        let masters = self.member.master_keys()?;
+        let is_protected = masters.wrap_with.is_some() || restore.was_encrypted == Some(true);
+        if self.snapshot.is_some() && is_protected && !masters.is_plaintext_chosen {
+            return Err(failed(
+                "a snapshot file cannot be encrypted; pass --encrypt-with=none to write the \
+                 encrypted cluster's data in plaintext",
+            ));
+        }
+        restore.check_encryption(&masters)?.inspect(|warning| eprintln!("Warning: {warning}."));
+        Ok(())
+    }
+
     /// Returns a value of `--to` that selects the same state at any later time.
     fn fixed_point(&self, result: &Restore) -> String {
         match self.to {
@@ -150,6 +168,9 @@ impl Arguments {
             0 => "The revision is not bumped. Clients that saw later revisions will silently miss events.\n".to_owned(),
             by => format!("The revision is bumped by {by} and the history compacted, so that clients relist.\n"),
         };
+        if self.dry_run && restore.was_encrypted == Some(true) {
+            text += "The cluster was encrypted, so a restore needs a master key.\n";
+        }
         if members > 1 && self.snapshot.is_none() {
             let mut to = self.fixed_point(result);
             if self.fallback.allow_earlier && matches!(self.to, Some(PointInTime::Time(..))) {
@@ -178,6 +199,7 @@ impl Arguments {
             "bumpRevision": restore.bump,
             "sourceCluster": restore.plan.timeline().cluster.to_string(),
             "missing": result.missing,
+            "encrypted": restore.was_encrypted,
             "dryRun": self.dry_run,
         });
         print(&report.fields(self.summary(restore, &result, spec.members.len()), &json));
@@ -193,7 +215,7 @@ impl Arguments {
         }
         let cluster = cluster_id(restore.bump);
         let outcome = restore.finish(storage, ClusterSpec { cluster, ..spec }).await?;
-        outcome.warnings().for_each(|warning| eprintln!("Warning: {warning}."));
+        outcome.warnings.iter().for_each(|warning| eprintln!("Warning: {warning}."));
         Ok((cluster, outcome.revision))
     }
 

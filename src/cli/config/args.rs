@@ -71,19 +71,21 @@ pub(crate) fn read(
     }
 }
 
-/// Merges in the environment, or replaces all settings with the config file if one is given.
+/// Merges in the environment. A config file replaces etcd's flags and variables, as in etcd.
 fn complete(
     mut raw: RawConfig,
     file: String,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<RawConfig, Error> {
-    let variables = etcd_env(environment)?;
+    let mut variables = etcd_env(environment)?;
     let env_path = variables.get(CONFIG_FILE).filter(|_| file.is_empty());
     let path = env_path.cloned().unwrap_or(file);
     if path.is_empty() {
         raw.read_env(variables)?;
     } else {
-        raw = file::read(&path)?;
+        variables.retain(|name, _| flags::own().any(|flag| flag.env_var() == *name));
+        raw.read_env(variables)?;
+        raw = file::read(&path)?.with_own_flags(&raw)?;
     }
     raw.map_removed_flags()?;
     raw.warn_ineffective_flags();

@@ -27,6 +27,15 @@ pub enum Error {
          unset environment variable or disable flag))"
     )]
     Shadowed(String),
+    #[error("--{0} or its variable differs from the value in --config-file; remove one of them")]
+    DiffersFromFile(&'static str),
+    #[error(
+        "{0} is not a top-level key of --config-file; set `allowed-uri` or `identity` in the \
+         transport security section"
+    )]
+    OutsideSection(&'static str),
+    #[error("both {0}.orrery and {0}.etcd have a member of Orrery; choose one with --data-dir")]
+    TwoDataDirs(String),
 
     #[error("{op} {path}: {reason}")]
     ReadFile { op: &'static str, path: String, reason: String },

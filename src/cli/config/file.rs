@@ -1,4 +1,4 @@
-//! `--config-file`: etcd's YAML configuration, which replaces all flags and environment variables.
+//! `--config-file`: etcd's YAML configuration, which replaces etcd's flags and variables.
 //! The mapping is hand-written to reproduce etcd's rules and error messages.
 //!
 //! Keys are flag names, except for those that etcd nests in sections. As in etcd, durations are
@@ -173,6 +173,10 @@ fn read_top(raw: &mut RawConfig, settings: Map<'_>) -> Result<(), Error> {
             (None, Some(flag)) if is_top_level(flag) => {
                 let path = format!("{}.{}", go_struct(flag.name), flag.name);
                 read_value(raw, flag, &path, value)?;
+            }
+            // Only etcd's keys may be ignored.
+            (None, Some(flag)) if flags::own().any(|own| own.name == flag.name) => {
+                return Err(Error::OutsideSection(flag.name));
             }
             (None, Some(_) | None) => raw.warnings.push(Warning::UnknownKey(key)),
         }

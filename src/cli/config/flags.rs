@@ -31,6 +31,28 @@ pub(crate) fn find(name: &str) -> Option<&'static Flag> {
     all().chain(removed).chain(FILE_ONLY).find(|flag| flag.name == name)
 }
 
+/// Returns the flags that etcd does not have.
+pub(crate) fn own() -> impl Iterator<Item = &'static Flag> {
+    Settings::FLAGS.iter().filter(|flag| !ETCD_SETTINGS.contains(&flag.name)).chain(ORRERY_FLAGS)
+}
+
+/// The flags in [`Settings`] that etcd 3.7 has too.
+#[rustfmt::skip] // table layout
+const ETCD_SETTINGS: &[&str] = &[
+    "heartbeat-interval", "election-timeout", "socket-reuse-address", "enable-grpc-gateway",
+    "snapshot-count", "initial-election-tick-advance", "memory-mlock", "quota-backend-bytes",
+    "max-txn-ops", "max-request-bytes", "max-concurrent-streams", "grpc-keepalive-interval",
+    "grpc-keepalive-timeout", "socket-reuse-port", "discovery-dial-timeout",
+    "discovery-request-timeout", "discovery-keepalive-time", "discovery-keepalive-timeout",
+    "discovery-insecure-transport", "discovery-insecure-skip-tls-verify", "strict-reconfig-check",
+    "self-signed-cert-validity", "bcrypt-cost", "auth-token-ttl", "enable-pprof",
+    "enable-log-rotation", "warning-unary-request-duration", "enable-distributed-tracing",
+    "distributed-tracing-sampling-rate", "corrupt-check-time", "compact-hash-check-time",
+    "compaction-batch-limit", "compaction-sleep-interval", "watch-progress-notify-interval",
+    "warning-apply-duration", "bootstrap-defrag-threshold-megabytes", "max-learners",
+    "downgrade-check-time", "snapshot-catchup-entries", "force-new-cluster", "unsafe-no-fsync",
+];
+
 /// Settings that etcd accepts only in its config file.
 pub(crate) const FILE_ONLY: &[Flag] = &[flag(
     Security,
@@ -47,7 +69,7 @@ const ETCD_FLAGS: &[Flag] = &[
     flag(Member, "name", Text, "default", Active,
         "Human-readable name of this member."),
     flag(Member, "data-dir", Text, "${name}.orrery", Active,
-        "Path to the data directory."),
+        "Path to the data directory. The default is etcd's, ${name}.etcd, if only that has data."),
     flag(Member, "wal-dir", Text, "", Active,
         "Path to a dedicated Raft log directory, such as on a separate disk."),
     flag(Member, "listen-peer-urls", Urls, "http://localhost:2380", Active,
@@ -265,8 +287,8 @@ const ORRERY_FLAGS: &[Flag] = &[
     flag(Recovery, "join", Urls, "", Active,
         "Peer URLs of a running cluster to join automatically whenever this member's data is missing or corrupt."),
     flag(Recovery, "join-token-file", Text, "", Active,
-        "Path to a shared secret that a member needs for --join and --members, even if it has a \
-         peer certificate."),
+        "Path to a shared secret that members need to join, even with a peer certificate. Permits \
+         joins by itself."),
     flag(Recovery, "rebuild-source-with", Text, "", Active,
         "Executable that restores a migration's source cluster from a snapshot if it falls out of sync after cutover."),
 ];

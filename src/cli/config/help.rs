@@ -15,7 +15,7 @@ Usage:
     Start a member. Accepts etcd's flags and their ETCD_* environment variables.
 
   orrery --config-file FILE
-    Start a member from a YAML file. All other flags and ETCD_* variables are ignored.
+    Start a member from a YAML file. etcd's flags and their variables are then ignored.
     A duration without a unit is in nanoseconds.
 
   orrery status

@@ -23,7 +23,7 @@ pub(crate) enum Origin {
 pub(crate) struct RawConfig {
     /// Flags that were set explicitly, from any source.
     set: BTreeMap<&'static str, String>,
-    /// The config file, if one replaced the flags and environment.
+    /// The config file, if one replaced etcd's flags and variables.
     pub(crate) file: Option<PathBuf>,
     pub(crate) warnings: Vec<Warning>,
 }
@@ -89,6 +89,22 @@ impl RawConfig {
             }
         }
         Ok(())
+    }
+
+    /// Adds Orrery's own flags from `outside` to the settings of a config file. Ignoring them, as
+    /// etcd does with its flags, would drop protections such as encryption and backups.
+    pub(super) fn with_own_flags(mut self, outside: &RawConfig) -> Result<RawConfig, Error> {
+        for flag in flags::own().filter(|flag| outside.is_set(flag.name)) {
+            let in_file = self.set.remove(flag.name);
+            match flag.kind {
+                Kind::List => self.set_list(flag, &outside.list(flag.name))?,
+                _ => self.set(flag, outside.text(flag.name).to_owned(), &Origin::Flag)?,
+            }
+            if in_file.is_some_and(|value| !value::equal(flag.kind, &value, self.text(flag.name))) {
+                return Err(Error::DiffersFromFile(flag.name));
+            }
+        }
+        Ok(self)
     }
 
     /// Copies the value of each removed flag to its successor, unless the successor is set.

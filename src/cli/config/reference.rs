@@ -21,8 +21,8 @@ the version.
 ## Configuration file
 
 `--config-file FILE` (or `ETCD_CONFIG_FILE`) reads the settings from a YAML file in etcd's format.
-All other flags and `ETCD_*` variables are then ignored. A duration without a unit is in
-nanoseconds.
+etcd's flags and their variables are then ignored, as in etcd. Orrery's own still apply, and must
+not differ from the file. A duration without a unit is in nanoseconds.
 ";
 
 const FLAGS: &str = "\

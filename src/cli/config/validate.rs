@@ -13,7 +13,12 @@ use super::{
     raw::{RawConfig, parse_urls, urls},
     services, timing,
 };
-use base::{duration, network::Proxies, tls};
+use base::{
+    data_dir::{DataDir, has_etcd_data},
+    duration,
+    network::Proxies,
+    tls,
+};
 use member::auto_compaction::Retention;
 use settings::Settings;
 use store::membership::{Labels, Role};
@@ -47,7 +52,7 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
     let discovery = Discovery::parse(&raw)?;
     let config = Config {
         initial: initial_cluster(&raw, &name, &peers.advertise, &discovery)?,
-        data_dir: data_dir(&raw, &name).into(),
+        data_dir: data_dir(&raw, &name)?.into(),
         wal_dir: Some(raw.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Into::into),
         name,
         labels: labels(&raw)?,
@@ -98,14 +103,18 @@ fn labels(raw: &RawConfig) -> Result<Labels, Error> {
     }
 }
 
-fn data_dir(raw: &RawConfig, name: &str) -> String {
-    match raw.text("data-dir") {
-        dir if raw.is_set("data-dir") && !dir.is_empty() => dir.to_owned(),
-        default => {
-            let default = if default.is_empty() { "${name}.orrery" } else { default };
-            default.replace("${name}", name)
-        }
+fn data_dir(raw: &RawConfig, name: &str) -> Result<String, Error> {
+    let dir = raw.text("data-dir");
+    if raw.is_set("data-dir") && !dir.is_empty() {
+        return Ok(dir.to_owned());
     }
+    // etcd's default, so that a member does not start empty beside the data of the same flags.
+    let (own, etcds) = (format!("{name}.orrery"), format!("{name}.etcd"));
+    let has_member = |dir: &str| DataDir::exists(dir.as_ref()) || has_etcd_data(dir.as_ref());
+    if has_member(&own) && DataDir::exists(etcds.as_ref()) {
+        return Err(Error::TwoDataDirs(name.to_owned()));
+    }
+    Ok(if !has_member(&own) && has_member(&etcds) { etcds } else { own })
 }
 
 fn listen_urls(raw: &RawConfig, flag: &'static str) -> Result<Vec<ListenUrl>, Error> {

@@ -7,7 +7,7 @@ use base::telemetry::Level;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
-    /// All settings come from this config file.
+    /// etcd's settings come from this config file.
     FileLoaded(String),
     /// An unknown key in the file.
     UnknownKey(String),
@@ -78,8 +78,8 @@ impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Warning::FileLoaded(_) => f.write_str(
-                "loaded server configuration, other configuration command line flags and \
-                 environment variables will be ignored if provided",
+                "loaded server configuration, etcd's command line flags and environment \
+                 variables will be ignored if provided",
             ),
             Warning::UnknownKey(_) => f.write_str("unrecognized key in the configuration file"),
             Warning::SuiteSkipped(_) => f.write_str("unsupported TLS cipher suite - ignoring"),

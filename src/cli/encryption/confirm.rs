@@ -81,6 +81,9 @@ async fn resolve(key: &str) -> Result<String, Failure> {
 fn objection(member: &MemberState, names: &[String], waited_ms: u64) -> Option<String> {
     let MemberState { name, status, .. } = member;
     if status.sufficient_keys.iter().any(|key| names.contains(key)) {
+        if let Some(problem) = status.former_key_errors.first() {
+            return Some(format!("{name}: {problem}"));
+        }
         // The key behind a plugin's URL may have changed since an earlier check.
         let is_fresh = status.check_age_ms.is_some_and(|age| age < waited_ms);
         let is_exact = names.contains(&status.sufficient_keys[0]);

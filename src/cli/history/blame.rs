@@ -132,7 +132,7 @@ impl Arguments {
             let time = record.map_or_else(none, |record| format_time(record.unix_ms));
             let from = record.and_then(AuditRecord::address).map_or_else(none, str::to_owned);
             [
-                kubernetes::key(&key.key),
+                kubernetes::quote(&key.key),
                 change(key).into(),
                 key.revision.to_string(),
                 time,

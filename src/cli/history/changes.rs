@@ -41,7 +41,8 @@ pub(crate) struct Changes<'a> {
     pub(crate) progress: Progress,
 }
 
-struct Reader<'a> {
+/// Reads key ranges of one state, page by page.
+pub(crate) struct Reader<'a> {
     state: &'a State<'a>,
     /// Remaining ranges, in order.
     ranges: VecDeque<RangeRequest>,
@@ -57,10 +58,7 @@ impl<'a> Changes<'a> {
         states: [&'a State<'a>; 2],
         ranges: &[RangeRequest],
     ) -> Result<Changes<'a>, Failure> {
-        let mut sides = states.map(|state| {
-            let (ranges, pages, page) = Default::default();
-            Reader { state, ranges, pages, limit: PAGE_KEYS_FIRST, page }
-        });
+        let mut sides = states.map(|state| Reader::new(state, VecDeque::new()));
         let mut keys = 0;
         for side in &mut sides {
             for range in ranges {
@@ -98,7 +96,19 @@ pub(crate) fn content(kv: Option<&KeyValue>) -> Option<(&Bytes, i64)> {
     kv.map(|kv| (&kv.value, kv.lease))
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    pub(crate) fn new(state: &'a State<'a>, ranges: VecDeque<RangeRequest>) -> Reader<'a> {
+        Reader { state, ranges, pages: None, limit: PAGE_KEYS_FIRST, page: VecDeque::new() }
+    }
+
+    /// Returns the next key, or `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
+        while self.page.is_empty() && !self.ranges.is_empty() {
+            self.read_page().await?;
+        }
+        Ok(self.page.pop_front())
+    }
+
     /// Reads the next page, which may be empty.
     async fn read_page(&mut self) -> Result<(), Failure> {
         let Some(range) = self.ranges.front_mut() else { return Ok(()) };

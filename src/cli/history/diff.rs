@@ -11,8 +11,8 @@ use super::{
 };
 use crate::point_in_time::{PointInTime, parse_point};
 use base::{
-    kubernetes,
-    proto::{audit::AuditRecord, mvccpb::KeyValue},
+    kubernetes::{self, Block},
+    proto::audit::AuditRecord,
     tool::{Format, Output, failure::Failure, print, report::Report},
 };
 
@@ -56,13 +56,14 @@ impl Arguments {
                 (_, None) => "deleted",
                 _ => "changed",
             };
-            let lines = (!self.keys_only).then(|| diff_fields(old.as_ref(), new.as_ref()));
+            let lines =
+                (!self.keys_only).then(|| lines(&kubernetes::diff(old.as_ref(), new.as_ref())));
             let record = if shows_origins { authors.of(&key).await? } else { None };
-            let key = kubernetes::key(&key);
             let by = record.as_ref().map(|by| format!("    ({by})\n"));
             let details = by.unwrap_or_default() + &indent(lines.as_deref().unwrap_or_default());
-            let text = format!("{change}  {key}\n{details}");
+            let text = format!("{change}  {}\n{details}", kubernetes::quote(&key));
             let json = || {
+                let key = kubernetes::key(&key);
                 let origin = record.as_ref().map(AuditRecord::to_json);
                 json!({ "key": key, "change": change, "difference": lines, "origin": origin })
             };
@@ -76,20 +77,8 @@ impl Arguments {
     }
 }
 
-/// Returns the changed fields, one per line.
-pub(crate) fn diff_fields(old: Option<&KeyValue>, new: Option<&KeyValue>) -> Vec<String> {
-    let fields = |kv: Option<&KeyValue>| {
-        kv.map(|kv| kubernetes::fields(&kv.key, &kv.value)).unwrap_or_default()
-    };
-    let mut lines = kubernetes::diff(&fields(old), &fields(new));
-    if lines.is_empty() && old.map(|kv| &kv.value) != new.map(|kv| &kv.value) {
-        lines.push("(only hidden fields differ)".to_owned());
-    }
-    if let Some((old, new)) = old.zip(new).filter(|(old, new)| old.lease != new.lease) {
-        let name = |id: i64| if id == 0 { "none".to_owned() } else { format!("{id:016x}") };
-        lines.push(format!("(lease: {}, then {})", name(old.lease), name(new.lease)));
-    }
-    lines
+pub(crate) fn lines(blocks: &[Block]) -> Vec<String> {
+    blocks.iter().flat_map(Block::lines).collect()
 }
 
 pub(crate) fn indent(lines: &[String]) -> String {

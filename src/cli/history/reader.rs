@@ -26,6 +26,7 @@ use base::{
             maintenance_client::MaintenanceClient,
         },
         mark::format_time,
+        mvccpb::KeyValue,
     },
     tool::{
         client::{Connection, rpc_failure},
@@ -265,7 +266,14 @@ impl<'a> StateResolver<'a> {
     }
 }
 
-impl State<'_> {
+impl<'a> State<'a> {
+    /// Returns the latest state. `probe` is a key that the user may read.
+    pub(crate) async fn current(cluster: &'a Cluster, probe: &str) -> Result<Self, Failure> {
+        let req = RangeRequest { key: probe.to_owned().into(), ..Default::default() };
+        let header = State::Live(cluster, 0).range(req).await?.header;
+        Ok(State::Live(cluster, header.unwrap_or_default().revision))
+    }
+
     /// Wraps a store restored into a scratch directory.
     pub(crate) fn restored(
         restoration: Restore,
@@ -282,6 +290,11 @@ impl State<'_> {
             State::Live(_, revision) => *revision,
             State::Restored(restored) => restored.view.revision().get(),
         }
+    }
+
+    pub(crate) async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Failure> {
+        let req = RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() };
+        Ok(self.range(req).await?.kvs.pop())
     }
 
     pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {

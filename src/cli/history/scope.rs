@@ -43,6 +43,15 @@ impl Scope {
         self.prefix.clone().unwrap_or_else(|| self.registry())
     }
 
+    /// Returns whether the scope has the Kubernetes object at `key`.
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        let Some(name) = key.strip_prefix(self.prefix().as_bytes()) else { return false };
+        let Some(namespace) = &self.namespace else { return true };
+        let mut parents = name.split(|byte| *byte == b'/').rev().skip(1);
+        // A kind precedes the namespace.
+        parents.next() == Some(namespace.as_bytes()) && parents.next().is_some()
+    }
+
     /// # Errors
     /// Fails if the namespace exists in neither state, which means that its name or `--etcd-prefix`
     /// is wrong.

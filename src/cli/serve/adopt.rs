@@ -9,14 +9,15 @@
 mod etcd_files;
 mod selection;
 
-use std::{collections::BTreeSet, fs, io, path::Path, time::Duration};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use anyhow::Context;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-pub(super) use etcd_files::{is_adopted, preserve_etcd_files, wal_dir};
+pub(super) use base::data_dir::is_adopted;
+pub(super) use etcd_files::{preserve_etcd_files, wal_dir};
 
 use self::selection::Action;
 use super::peer_dialer::PeerDialer;
@@ -46,7 +47,7 @@ pub(super) async fn adopt(
     let etcd = etcd_files::etcd_data_dir(config);
     let (source, max_learners) = (etcd.clone(), config.settings.max_learners.cast_unsigned());
     let membership = off_thread(move || source.membership(max_learners)).await?;
-    let (identity, dir) = (membership.identity, data_dir.path());
+    let (identity, dir) = (membership.identity, data_dir.member());
     let own =
         Claim { member: identity.member.0, last: membership.last, stand: AdoptionVote::Undecided };
     let claim = watch::Sender::new(etcd_files::load_claim(dir)?.unwrap_or(own));
@@ -158,10 +159,7 @@ async fn import(
     let keys = data_dir.keys().clone();
     let imported = off_thread(move || {
         // Remove the leftovers of an interrupted import.
-        match fs::remove_dir_all(&state) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-            Ok(()) | Err(_) => {}
-        }
+        base::fs::ignore_not_found(fs::remove_dir_all(&state))?;
         let storage = Storage::open_as(Location::WithKeys(&state, &keys), format)?;
         etcd_format::restore(Source::DataDir(&etcd), &storage, None, &spec, &mut |_, _| ())
     });

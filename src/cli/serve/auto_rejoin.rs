@@ -4,11 +4,10 @@
 use std::{fs, io, sync::Arc};
 
 use anyhow::{Context, ensure};
-use bytes::Bytes;
 use nix::unistd::{AccessFlags, access};
 use tracing::warn;
 
-use super::{adopt, peer_dialer::PeerDialer, wal_dir::log_options};
+use super::{adopt, lost_files, peer_dialer::PeerDialer, wal_dir::log_options};
 use crate::config::Config;
 use backup::BackupStore;
 use base::{
@@ -16,9 +15,10 @@ use base::{
     encryption::Keyring,
     network::PeerUrl,
     proto::care::JoinRequest,
+    small_file::{GENERATE_ADVICE, SecretFile},
     types::{Identity, MemberId},
 };
-use member::admin::{self, JoinPolicy, KeyFile};
+use member::admin::{self, JoinPolicy, JoinToken, KeyFile};
 use raft_log::Log;
 use storage::{Format, Location, Storage};
 use store::membership::ids;
@@ -58,6 +58,8 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         can_join,
         exposure,
         join_policy,
+        listener_tls: super::exposure::listener_tls(config),
+        data_dir: config.data_dir.clone(),
         excluded_data: data_dir::excluded_data(&config.data_dir),
         key_files: Vec::from_iter(
             token_file.and_then(|path| KeyFile::new("--join-token-file", path)),
@@ -68,24 +70,18 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
     })
 }
 
-fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {
+fn token(config: &Config) -> anyhow::Result<Option<JoinToken>> {
     let Some(path) = &config.admin.join_token_file else { return Ok(None) };
     let context = || format!("--join-token-file {}", path.display());
-    let token =
-        base::text_encoding::trim_secret(&base::small_file::read(path).with_context(context)?);
-    ensure!(
-        token.len() >= TOKEN_BYTES_MIN,
-        "{}: too short; generate one with `openssl rand -hex 32`",
-        context()
-    );
-    Ok(Some(JoinPolicy::digest(&token)))
+    let file = SecretFile::read(path).with_context(context)?;
+    ensure!(file.bytes().len() >= TOKEN_BYTES_MIN, "{}: too short; {GENERATE_ADVICE}", context());
+    Ok(Some(JoinToken::new(&file)))
 }
 
 /// Returns whether a member without an identity should request to join. Existing etcd data is
-/// adopted instead, but only once.
+/// adopted instead.
 pub(super) fn should_join(config: &Config) -> bool {
-    let dir = &config.data_dir;
-    config.admin.joins() && (!adopt::is_adopted(dir) || data_dir::has_former_data(dir))
+    config.admin.joins() && !adopt::is_adopted(&config.data_dir)
 }
 
 /// Joins the cluster. Returns once this member is in the member list.
@@ -106,7 +102,7 @@ pub(super) async fn join(
 /// Returns the request to join as member `id`.
 pub(super) fn request(config: &Config, id: MemberId) -> anyhow::Result<JoinRequest> {
     let peer_urls = config.peers.advertise.iter().map(ToString::to_string).collect();
-    let token = token(config)?.unwrap_or_default();
+    let token = token(config)?.map(|token| token.digest).unwrap_or_default();
     Ok(JoinRequest { token, ..config.labels.join_request(id, &config.name, peer_urls) })
 }
 
@@ -176,14 +172,14 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
     let has_state = data_dir.state().exists();
     if data_dir.identity().is_none() {
         let log_files = adopt::wal_dir(config).and_then(|dir| fs::read_dir(dir).ok());
-        let is_segment = |name: std::ffi::OsString| name.to_string_lossy().ends_with(".log");
-        let has_segments =
-            |files: fs::ReadDir| files.flatten().any(|file| is_segment(file.file_name()));
+        let has_segments = |files: fs::ReadDir| {
+            files.flatten().any(|file| file.file_name().to_str().is_some_and(data_dir::is_segment))
+        };
         let has_log = log_files.into_iter().chain(fs::read_dir(data_dir.log())).any(has_segments);
         return (has_log || has_state && !data_dir.is_bootstrapping())
             .then(|| "member identity is missing".to_owned());
     }
-    if !has_state {
+    if !has_state || lost_files::is_store_lost(&data_dir) {
         return Some("state directory is missing".to_owned());
     }
     // An empty `--wal-dir` may be a volume that is not mounted yet.
@@ -199,11 +195,13 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
         Err(error) => return error.is_corruption().then(|| error.to_string()),
     };
     if !has_log {
-        return raft::needs_log(storage.durable()).then(|| "Raft log is missing".to_owned());
+        let needs_log = data_dir.has_started() || raft::needs_log(storage.durable());
+        return needs_log.then(|| "Raft log is missing".to_owned());
     }
     match Log::open(Arc::new(raft_log::OsFs), log_options(&data_dir)) {
-        Err(error @ (raft_log::Error::Corrupt { .. } | raft_log::Error::Missing { .. })) => {
-            Some(error.to_string())
+        Err(error) if error.is_corruption() => Some(error.to_string()),
+        Ok((log, _)) if matches!(log.can_replay_after(storage.durable()), Ok(false)) => {
+            Some("the store is older than the Raft log".to_owned())
         }
         Ok(_) | Err(_) => storage.scrub(storage.snapshot()),
     }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use tracing::{error, warn};
 
-use super::member::Server;
+use super::{member::Server, readmission::Successor};
 use crate::config::Config;
 use base::{
     data_dir::{DataDir, Removal},
@@ -23,6 +23,8 @@ pub(super) enum ExitAction {
     Corrupt,
     /// The member was removed, and joins as a new member once it is wanted again.
     Rejoin(Removal),
+    /// The member was removed, and the cluster awaits this new one in its place.
+    Replace(Successor),
 }
 
 /// Logs why the member stopped, persists anything that a restart needs, and returns the next
@@ -48,8 +50,8 @@ pub(super) fn handle_stop(cause: ExitReason, member: &Server, config: &Config) -
                  member's data is not valid in the new cluster"
             );
             warn!(
-                "to join it, move data-dir aside, add the member to the cluster, and start it with \
-                 --initial-cluster-state=existing"
+                "to join it, add the member to the cluster and start it again; it then sets its \
+                 data aside"
             );
             return ExitAction::Exit(ExitCode::SUCCESS);
         }

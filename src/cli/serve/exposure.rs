@@ -1,10 +1,11 @@
-//! What a member's flags leave open, for `orrery status`.
+//! What a member's flags leave open, for `orrery status` and for joins.
 
 use crate::config::{Config, ListenUrl};
 use base::{
     proto::diagnosis::Exposure,
-    tls::{self, AllowList, Source, TlsInfo, Trust},
+    tls::{self, Source, TlsInfo, Trust},
 };
+use member::admin::ListenerTls;
 
 /// Returns all of the exposure but the state of authentication, which is replicated.
 pub(super) fn of(config: &Config) -> Exposure {
@@ -16,27 +17,17 @@ pub(super) fn of(config: &Config) -> Exposure {
         clients_unverified: !clients.is_some_and(has_ca),
         peers_without_tls: config.peers.listen.iter().any(is_plain),
         peers_unverified: !peers.is_some_and(has_ca),
-        clients_may_join: clients.zip(peers).is_some_and(clients_may_join),
+        clients_may_join: clients.zip(peers).is_some_and(|(c, p)| tls::clients_pass_as_peers(c, p)),
         is_auth_disabled: false,
     }
 }
 
-fn files(source: &Source) -> Option<&TlsInfo> {
-    if let Source::Files(files) = source { Some(files) } else { None }
+/// Returns the TLS settings of the listeners, if both kinds have certificate files.
+pub(super) fn listener_tls(config: &Config) -> Option<ListenerTls> {
+    let (clients, peers) = (files(&config.clients.tls)?, files(&config.peers.tls)?);
+    Some(ListenerTls { clients: clients.clone(), peers: peers.clone() })
 }
 
-/// Returns whether the peer listeners would accept a client's certificate.
-fn clients_may_join((clients, peers): (&TlsInfo, &TlsInfo)) -> bool {
-    let client_uris = if let AllowList::Uris(uris) = &clients.allowed { &uris[..] } else { &[] };
-    let is_unrestricted = match &peers.allowed {
-        AllowList::All => true,
-        AllowList::Uris(peers) => peers
-            .iter()
-            .any(|peer| peer.is_domain() || client_uris.iter().any(|uri| peer.includes(uri))),
-        AllowList::Names(_) | AllowList::Hosts(_) => false,
-    };
-    let (Trust::File(peer_ca), Trust::File(client_ca)) = (&peers.trust, &clients.trust) else {
-        return false;
-    };
-    is_unrestricted && tls::have_common_ca(peer_ca, client_ca)
+fn files(source: &Source) -> Option<&TlsInfo> {
+    if let Source::Files(files) = source { Some(files) } else { None }
 }

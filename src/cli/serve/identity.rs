@@ -3,7 +3,7 @@
 
 use anyhow::Context;
 
-use super::{adopt, auto_rejoin, peer_dialer::PeerDialer};
+use super::{adopt, auto_rejoin, lost_files, peer_dialer::PeerDialer};
 use crate::config::{ClusterState, Config, InitialCluster};
 use base::{
     data_dir::DataDir,
@@ -60,7 +60,11 @@ pub(super) async fn identify(
             // A majority of empty members would outvote a restored member. Join instead of
             // bootstrapping, to receive its state.
             let is_restored = others.iter().any(|other| is_restored(other, identity));
-            Ok(Bootstrap { identity, members: if is_restored { Vec::new() } else { members } })
+            if is_restored {
+                return Ok(Bootstrap { identity, members: Vec::new() });
+            }
+            lost_files::check_no_former_data(config, "move that data away")?;
+            Ok(Bootstrap { identity, members })
         }
         ClusterState::Existing => {
             let identity = join(config, &own, &members, dialer).await?;
@@ -135,7 +139,7 @@ fn is_restored(cluster: &ClusterInfo, identity: Identity) -> bool {
 }
 
 /// Returns whether `member` has ever started. An etcd member shows this by publishing client URLs.
-fn has_started(cluster: &ClusterInfo, member: &Member) -> bool {
+pub(super) fn has_started(cluster: &ClusterInfo, member: &Member) -> bool {
     !member.client_ur_ls.is_empty() || cluster.started.contains(&MemberId(member.id))
 }
 
@@ -148,7 +152,7 @@ fn already_bootstrapped(id: MemberId, config: &Config) -> anyhow::Error {
 }
 
 /// Finds the cluster member with this member's peer URLs.
-fn find_self<'a>(own: &Member, cluster: &'a ClusterInfo) -> Option<&'a Member> {
+pub(super) fn find_self<'a>(own: &Member, cluster: &'a ClusterInfo) -> Option<&'a Member> {
     let same_urls = |member: &&Member| {
         let sorted = |urls: &[String]| {
             let mut urls = urls.to_vec();
@@ -163,6 +167,21 @@ fn find_self<'a>(own: &Member, cluster: &'a ClusterInfo) -> Option<&'a Member> {
     entry.or_else(|| cluster.members.iter().find(same_addrs))
 }
 
+/// Checks that a member without data may become the member `entry` of `cluster`.
+pub(super) fn check_entry(
+    config: &Config,
+    cluster: &ClusterInfo,
+    entry: &Member,
+) -> anyhow::Result<()> {
+    if has_started(cluster, entry) {
+        return Err(already_bootstrapped(MemberId(entry.id), config));
+    }
+    if config.labels.role() == Role::Read && !entry.is_learner {
+        return Err(StartError::AlreadyVoter.into());
+    }
+    Ok(())
+}
+
 /// Fetches this member's identity from the members of a running cluster.
 async fn join(
     config: &Config,
@@ -175,13 +194,8 @@ async fn join(
         for url in &other.peer_ur_ls {
             match dialer.fetch_cluster(url).await {
                 Ok(cluster) => match find_self(own, &cluster) {
-                    Some(entry) if has_started(&cluster, entry) => {
-                        return Err(already_bootstrapped(MemberId(entry.id), config));
-                    }
-                    Some(entry) if config.labels.role() == Role::Read && !entry.is_learner => {
-                        return Err(StartError::AlreadyVoter.into());
-                    }
                     Some(entry) => {
+                        check_entry(config, &cluster, entry)?;
                         let member = MemberId(entry.id);
                         return Ok(Identity { cluster: cluster.id, member });
                     }

@@ -13,7 +13,7 @@ pub(super) fn tasks(config: &Config, node: &Node, dir: &DataDir) -> Vec<BoxFutur
     // A witness has nothing to compact.
     if config.labels.role() != Role::Witness {
         // In the store's directory, its file would count as data that has yet to be encrypted.
-        let dir = dir.path().to_owned();
+        let dir = dir.member().to_owned();
         tasks.push(auto_compaction::run(node.clone(), config.auto_compaction, dir).boxed());
     }
     if let megabytes @ 1.. = config.settings.bootstrap_defrag_threshold_megabytes {

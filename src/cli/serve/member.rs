@@ -14,6 +14,8 @@ use super::{
     maintenance,
     peer_dialer::PeerDialer,
     ports::Ports,
+    readmission::{self, Removed, Successor},
+    replaced_dir::intact_check,
     waiting::Waiting,
     wal_dir::log_options,
     watchdog::{Phase, Watchdog},
@@ -30,8 +32,7 @@ use base::{
 use member::{AdvertisedUrls, ExitReason, Options, RunningNode, admin};
 use node::auth::Options as Credentials;
 use raft::{Formats, Threads, Workers};
-use raft_log::StallFs;
-use raft_log::fs::FileSystem;
+use raft_log::{FileSystem, PinnedFs, StallFs};
 
 /// Time for requests in flight after the member has stopped on its own.
 const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(250);
@@ -70,7 +71,7 @@ pub(super) async fn start(
 ) -> anyhow::Result<Server> {
     let listeners = tls.clients.iter().chain(tls.peers.iter().map(|peers| &peers.server));
     let admin = admin::Options { tls: listeners.cloned().collect(), ..admin };
-    let dialer = PeerDialer { network: network(&config), tls: tls.peers.map(transport) };
+    let dialer = dialer(&config, tls.peers);
     let client_tls = tls.clients;
     if let Some(members) = &config.admin.members
         && data_dir.identity().is_none()
@@ -88,13 +89,14 @@ pub(super) async fn start(
     let bootstrap = identify(&config, &data_dir, &dialer).await?;
     data_dir.bind(bootstrap.identity)?;
     let options = options(&config, &data_dir, bootstrap, dialer.clone(), threads)?;
-    let (is_intact, scratch) = (Arc::new(data_dir.intact_check()), Some(data_dir.snapshots()));
+    let (is_intact, scratch) = (Arc::new(intact_check(&data_dir)), Some(data_dir.snapshots()));
     let start_number = data_dir.record_start().unwrap_or_else(|error| {
         warn!(%error, "failed to persist the start counter");
         0
     });
     let admin = admin::Options { is_intact: Some(is_intact), scratch, start_number, ..admin };
     let member = RunningNode::start(Options { credentials, admin, ..options }).await?;
+    data_dir.set_started()?;
     data_dir.finish_recovery()?;
 
     let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
@@ -129,11 +131,30 @@ impl Server {
     /// Waits until the member is known to the cluster and ready to serve.
     pub(super) async fn ready(&self) {
         self.member.ready().await;
+        if let Err(error) = self.data_dir.set_caught_up() {
+            warn!(%error, "failed to remove the marker of the data directory's conversion");
+        }
     }
 
     /// Waits until the member stops on its own.
     pub(super) async fn wait_stopped(&self) -> ExitReason {
         self.member.wait_for_exit().await
+    }
+
+    /// Returns the new member that the cluster awaits at this one's peer URLs, if `cause` is a
+    /// removal. With `--members`, a removed member asks to join instead.
+    pub(super) async fn awaited_successor(
+        &self,
+        cause: &ExitReason,
+        config: &Config,
+    ) -> Option<Successor> {
+        let is_removed = matches!(cause, ExitReason::Removed | ExitReason::Excluded);
+        if !is_removed || config.admin.members.is_some() || config.settings.force_new_cluster {
+            return None;
+        }
+        let node = &self.member.node;
+        let removed = Removed { identity: node.identity, history: node.admin.history_id() };
+        readmission::find_successor(config, &self.dialer, removed, node.status.peer_urls()).await
     }
 
     /// Persists that the member must restart as a single-member cluster.
@@ -148,7 +169,7 @@ impl Server {
 
     /// Returns whether the data directory still exists and belongs to this member.
     pub(super) fn is_intact(&self) -> bool {
-        self.data_dir.intact_check()()
+        intact_check(&self.data_dir)()
     }
 
     /// Cleans up after the member has stopped on its own: responds to pending requests and closes
@@ -184,6 +205,7 @@ impl Server {
     pub(super) async fn stop(&self, watchdog: &Watchdog) {
         watchdog.enter(Phase::Stopping("the leadership transfer"));
         self.member.transfer_leadership().await;
+        self.member.node.status.health().announce_stop().await;
         watchdog.enter(Phase::Stopping("client requests in flight"));
         self.shutdown.cancel();
         self.listeners.close();
@@ -201,6 +223,11 @@ fn transport(tls: PeerTls) -> PeerTransport {
         check_address,
         closes_at_expiry,
     }
+}
+
+/// Returns the access to peers that the flags describe.
+pub(super) fn dialer(config: &Config, tls: Option<PeerTls>) -> PeerDialer {
+    PeerDialer { network: network(config), tls: tls.map(transport) }
 }
 
 fn network(config: &Config) -> Arc<dyn Network> {
@@ -247,7 +274,7 @@ fn options(
         settings: config.settings,
         timing: config.timing,
         request_timeout: Duration::from_secs(5),
-        disk_paths: vec![data_dir.path().to_owned(), data_dir.log()],
+        disk_paths: vec![data_dir.member().to_owned(), data_dir.log()],
         corruption: config.corruption,
         credentials: Credentials::default(),
         admin: admin::Options::default(),
@@ -255,6 +282,8 @@ fn options(
         files: log_files(config, data_dir)?,
         force_new_cluster: force_new_cluster(config, data_dir, bootstrap.identity),
         state_dir: Some(data_dir.state()),
+        had_store: data_dir.needs_store(),
+        is_log_converted: data_dir.is_newly_converted(),
         workers: Workers::Threads(threads),
         clocks: Arc::new(raft::SystemClocks),
         network: dialer.network,
@@ -269,9 +298,11 @@ fn options(
 
 /// Returns the file system of the Raft log.
 fn log_files(config: &Config, data_dir: &DataDir) -> anyhow::Result<Arc<dyn FileSystem>> {
+    let files = PinnedFs::new(&log_options(data_dir));
+    let files = files.with_context(|| data_dir.log().display().to_string())?;
     let files: Arc<dyn FileSystem> = match config.settings.unsafe_no_fsync {
-        true => Arc::new(raft_log::NoSyncFs(raft_log::OsFs)),
-        false => Arc::new(raft_log::OsFs),
+        true => Arc::new(raft_log::NoSyncFs(files)),
+        false => Arc::new(files),
     };
     Ok(match config.settings.unsafe_disk_faults {
         true => Arc::new(StallFs::new(files, data_dir.path()).context("--unsafe-disk-faults")?),

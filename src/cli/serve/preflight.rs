@@ -3,14 +3,13 @@
 use anyhow::{Context, Result};
 use tracing::warn;
 
-use super::{adopt, auto_rejoin, credentials, unlock};
+use super::{adopt, auto_rejoin, credentials, new_secrets, unlock};
 use crate::config::{Address, Config, MembersConfig};
 use base::{
     data_dir::DataDir,
     network,
     tls::{self, ClientTls, ServerTls},
 };
-use key_store::describe_weak_file;
 use member::admin;
 use node::auth::Options as Credentials;
 
@@ -47,6 +46,7 @@ pub(super) fn check(config: &Config) -> Result<Credentials> {
     let credentials = credentials::load(config)?;
     log_warnings(config, &auto_rejoin::options(config)?);
     unlock::check_flags(config)?;
+    new_secrets::check_flags(config)?;
     check_ports(config)?;
     Ok(credentials)
 }
@@ -56,17 +56,13 @@ fn log_warnings(config: &Config, options: &admin::Options) {
     for warning in config.admin.backup.iter().flat_map(|store| store.warnings()) {
         warn!("{warning}");
     }
-    // Not an error, because an existing backup needs this key.
-    if let Some(path) = config.admin.backup.as_ref().and_then(|store| store.key_file.as_ref())
-        && let Some(kind) = describe_weak_file(path)
-    {
-        warn!("--backup-key-file {} is {kind}, not a secret; rotate the key", path.display());
+    if let Some(weakness) = options.join_policy.token.as_ref().and_then(|token| token.weakness) {
+        warn!("--join-token-file admits no member without a peer certificate: {weakness}");
     }
     if options.join_policy.by_certificate && options.exposure.clients_may_join {
         warn!(
-            "one CA is trusted for peers and clients, so a client's certificate can join the \
-             cluster as a voter; use a separate --peer-trusted-ca-file, or set \
-             --peer-cert-allowed-cn"
+            "a client's certificate may pass as a peer's, so joins need --join-token-file; use a \
+             separate --peer-trusted-ca-file, or set --peer-cert-allowed-cn"
         );
     }
 }

@@ -11,10 +11,7 @@ use crate::{
     point_in_time::{Fallback, PointInTime},
 };
 use backup::{BackupStore, BackupTimeline, History};
-use base::{
-    data_dir::{self, DataDir},
-    types::MemberId,
-};
+use base::{data_dir::DataDir, types::MemberId};
 use etcd_format::{ClusterSpec, Origin};
 use member::admin::auto_bootstrap::NewCluster;
 use state_machine::REVISION_BUMP;
@@ -33,7 +30,7 @@ pub(super) struct Stores<'a> {
 ///
 /// # Errors
 /// Fails if data has existed and `--restore` does not say what to do, or if the backup cannot be
-/// read or lacks the requested state.
+/// read, lacks the requested state, or needs a master key.
 pub(super) async fn plan(
     config: &Config,
     members: &MembersConfig,
@@ -71,7 +68,7 @@ pub(super) async fn plan(
         );
     }
     let fallback = Fallback { allow_earlier: false, is_unattended: true };
-    ClusterRestore::plan(&history, &all, point, fallback).await.map(Some).map_err(|error| {
+    let restore = ClusterRestore::plan(&history, &all, point, fallback).await.map_err(|error| {
         let parent =
             all.iter().find(|h| point.is_some() && h.identity.id == history.identity.parent);
         let hint = parent.map(|parent| {
@@ -79,7 +76,18 @@ pub(super) async fn plan(
             format!("; for a state before the last restore, set --restore-history={name}")
         });
         anyhow!("--restore: {}{}", error.message, hint.unwrap_or_default())
-    })
+    })?;
+    check_encryption(config, &restore)?;
+    Ok(Some(restore))
+}
+
+/// See [`ClusterRestore::check_encryption`].
+fn check_encryption(
+    config: &Config,
+    restore: &ClusterRestore,
+) -> anyhow::Result<Option<&'static str>> {
+    let result = restore.check_encryption(&config.admin.master_keys);
+    result.map_err(|error| anyhow!("--restore: {}", error.message))
 }
 
 /// Fails unless nothing indicates that the members have lost their data.
@@ -94,14 +102,8 @@ async fn check_first_start(config: &Config, store: Option<&BackupStore>) -> anyh
             store.url()
         );
     }
-    if data_dir::has_former_data(&config.data_dir) {
-        bail!(
-            "all members are empty, but {} has data that was set aside; set --restore=none to \
-             start with an empty store",
-            config.data_dir.display()
-        );
-    }
-    Ok(())
+    let checked = super::lost_files::check_no_former_data(config, "set --restore=none");
+    checked.map_err(|error| anyhow!("all members are empty, but {error}"))
 }
 
 /// Identifies the state that `restore` leads to. Members compare this text, also between releases.
@@ -125,6 +127,7 @@ pub(super) async fn run(
     cluster: &NewCluster,
     dir: &DataDir,
 ) -> anyhow::Result<()> {
+    check_encryption(config, restore)?.inspect(|warning| warn!("{warning}"));
     let format = Format::from_number(config.settings.store_format).unwrap_or(Format::NEWEST);
     let storage = Storage::open_as(Location::WithKeys(&dir.state(), dir.keys()), format)?;
     let restored = restore.load(&storage).await.map_err(|error| anyhow!(error.message))?;
@@ -143,7 +146,7 @@ pub(super) async fn run(
         origin: Origin::Restore { unix_ms: u64::try_from(now).unwrap_or(0) },
     };
     let result = restore.finish(&storage, spec).await.map_err(|error| anyhow!(error.message))?;
-    result.warnings().for_each(|warning| warn!("{warning}"));
+    result.warnings.iter().for_each(|warning| warn!("{warning}"));
     info!(from = %restored.reached, revision = result.revision.get(), "restored the backup");
     Ok(())
 }

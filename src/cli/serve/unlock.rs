@@ -9,10 +9,10 @@ use anyhow::Context;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::{tls, waiting::serve_probes, watchdog::Watchdog};
+use super::{new_secrets, tls, waiting::serve_probes, watchdog::Watchdog};
 use crate::config::Config;
 use base::{
-    data_dir::{DataDir, Token},
+    data_dir::{DataDir, locate},
     sync::watch,
 };
 use key_store::KeyStore;
@@ -32,7 +32,7 @@ pub(super) enum Unlocked {
 
 /// Rejects an unusable key file, unless data exists that is worth waiting for the right one.
 pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
-    if !KeyStore::is_needed(&config.data_dir, &Default::default()) {
+    if !KeyStore::is_needed(&locate(&config.data_dir), &Default::default()) {
         config.admin.master_keys.check_key_file()?;
     }
     Ok(())
@@ -43,16 +43,10 @@ pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
 /// # Errors
 /// Fails only if the data directory, the TLS files or the ports are unusable.
 pub(super) fn unlock(config: &Config, watchdog: &Watchdog) -> anyhow::Result<Unlocked> {
-    if !KeyStore::is_needed(&config.data_dir, &config.admin.master_keys) {
+    if !KeyStore::is_needed(&locate(&config.data_dir), &config.admin.master_keys) {
         return Ok(Unlocked::Ready(None));
     }
-    let token = Token { value: &config.initial.token, is_set: config.token_is_set };
-    let data_dir = DataDir::open(&config.data_dir, token)?;
-    let key_file = config.admin.master_keys.key_file().and_then(|path| path.canonicalize().ok());
-    if key_file.zip(config.data_dir.canonicalize().ok()).is_some_and(|(f, dir)| f.starts_with(dir))
-    {
-        warn!("--encryption-key-file is in the data directory, so any copy of that can be read");
-    }
+    let data_dir = DataDir::open(&config.data_dir, config.token())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let keys = runtime.context("cannot start the runtime")?.block_on(async {
         tokio::select! {
@@ -77,7 +71,8 @@ pub(super) fn unlock(config: &Config, watchdog: &Watchdog) -> anyhow::Result<Unl
 async fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<KeyStore> {
     let reason = watch::Sender::new(String::new());
     let attempt = async || {
-        let error = match KeyStore::open(data_dir.path(), &config.admin.master_keys).await {
+        let masters = new_secrets::master_keys(config, data_dir).await;
+        let error = match KeyStore::open(data_dir.member(), &masters).await {
             Ok(keys) => return Some(keys),
             Err(error) => error.to_string(),
         };

@@ -5,11 +5,10 @@ use std::convert::Infallible;
 
 use anyhow::Context;
 use futures::{FutureExt, future::BoxFuture};
-use sd_notify::NotifyState;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
-use super::{auto_rejoin, peer_dialer::PeerDialer, ports::Ports, restore};
+use super::{auto_rejoin, peer_dialer::PeerDialer, ports::Ports, restore, systemd};
 use crate::{
     cluster_restore::ClusterRestore,
     config::{Config, MembersConfig},
@@ -120,7 +119,7 @@ pub(super) async fn serve_probes<T>(
         result = work => result,
         never = show_in_systemd(reason) => match never {},
     };
-    super::notify(&[NotifyState::Status("")]);
+    systemd::notify("STATUS=");
     drop(guard);
     listeners.close();
     listeners.wait().await;
@@ -131,10 +130,9 @@ pub(super) async fn serve_probes<T>(
 async fn show_in_systemd(mut reason: watch::Receiver<String>) -> Infallible {
     let mut shown = String::new();
     loop {
-        // Each line of a notification is an assignment.
-        let text = reason.borrow_and_update().replace('\n', " ");
+        let text = String::clone(&reason.borrow_and_update());
         if text != shown {
-            super::notify(&[NotifyState::Status(&text)]);
+            systemd::notify(&format!("STATUS={text}"));
             shown = text;
         }
         if reason.changed().await.is_err() {

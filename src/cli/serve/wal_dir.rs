@@ -1,9 +1,9 @@
 //! `--wal-dir`: keeps the Raft log on a separate disk.
 //!
-//! The data directory holds a symlink to the WAL directory, so the log is found even without the
-//! flag. The WAL directory holds an owner file, so an unmounted disk is not mistaken for an empty
-//! log. A link to a path inside the data directory is relative, so a copy of the data directory
-//! uses its own log.
+//! The `member` directory holds a symlink to the WAL directory, so the log is found even without
+//! the flag. The WAL directory holds an owner file, so an unmounted disk is not mistaken for an
+//! empty log. A link to a path inside the data directory is relative, so a copy of the data
+//! directory uses its own log.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -14,27 +14,21 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use base::data_dir::{DataDir, LOST_AND_FOUND, is_quarantined};
+use base::data_dir::{
+    DataDir, ETCD_WAL_DIR, LOG_DIR, LOST_AND_FOUND, RELEASE_GUARD, WAL_OWNER_FILE, is_quarantined,
+};
 
 /// Size of the cache of recent log entries until the memory budget is applied. The cache lets the
 /// state machine and slightly lagging followers be served without disk reads.
 const LOG_CACHE_BYTES: usize = 16 << 20;
 
-/// Holds the data directory's incarnation, in hex.
-const OWNER_FILE: &str = "member";
-
 /// Creates and links the WAL directory, or verifies the existing link.
 pub(super) fn prepare(data_dir: &DataDir, wal_dir: Option<&Path>) -> anyhow::Result<()> {
-    let owner = format!("{:016x}\n", data_dir.incarnation());
-    prepare_at(&data_dir.log(), wal_dir, &owner)
+    prepare_at(&data_dir.log(), wal_dir, &data_dir.wal_owner())
 }
 
 fn prepare_at(log: &Path, wal_dir: Option<&Path>, owner: &str) -> anyhow::Result<()> {
-    let is_default = |wal_dir: &&Path| {
-        let parent = |path: &Path| fs::canonicalize(path.parent()?).ok();
-        wal_dir.file_name() == log.file_name() && parent(wal_dir) == parent(log)
-    };
-    let wal_dir = wal_dir.filter(|wal_dir| !is_default(wal_dir));
+    let wal_dir = wal_dir.filter(|wal_dir| !is_in(wal_dir, parent_dir(log), LOG_DIR));
     match (fs::symlink_metadata(log), wal_dir) {
         (Ok(meta), _) if meta.is_symlink() => {
             let target = parent_dir(log).join(fs::read_link(log)?);
@@ -52,11 +46,21 @@ fn prepare_at(log: &Path, wal_dir: Option<&Path>, owner: &str) -> anyhow::Result
             check_owner(&target, owner)
         }
         (_, None) => Ok(()),
-        (Ok(_), Some(wal_dir)) if !is_empty(log)? => bail!(
-            "--wal-dir {}: the log is in {}; stop the member and move its files there",
-            wal_dir.display(),
-            log.display()
-        ),
+        (Ok(_), Some(wal_dir)) if !is_empty(log)? => {
+            // To etcd, the first is the same as no flag. In layout 1, the second is.
+            if is_in(wal_dir, parent_dir(log), ETCD_WAL_DIR)
+                || is_in(wal_dir, &parent_dir(log).join(".."), LOG_DIR)
+            {
+                return Ok(());
+            }
+            // It moves with the other files, and shows whose they are.
+            base::fs::write_atomic(&log.join(WAL_OWNER_FILE), owner, 0o600)?;
+            bail!(
+                "--wal-dir {}: the log is in {}; stop the member and move its files there",
+                wal_dir.display(),
+                log.display()
+            )
+        }
         (Ok(_), Some(wal_dir)) => {
             fs::remove_dir(log)?;
             link(log, wal_dir, owner)
@@ -68,7 +72,13 @@ fn prepare_at(log: &Path, wal_dir: Option<&Path>, owner: &str) -> anyhow::Result
     }
 }
 
-/// Returns the data directory.
+/// Returns whether `wal_dir`, which need not exist, is `name` in the directory `parent`.
+fn is_in(wal_dir: &Path, parent: &Path, name: &str) -> bool {
+    let real = |path: &Path| fs::canonicalize(path).ok();
+    wal_dir.ends_with(name) && wal_dir.parent().and_then(real) == real(parent)
+}
+
+/// Returns the `member` directory.
 fn parent_dir(log: &Path) -> &Path {
     log.parent().unwrap_or(Path::new("."))
 }
@@ -80,9 +90,11 @@ fn create_dir(dir: &Path) -> anyhow::Result<PathBuf> {
         .with_context(|| format!("--wal-dir {}", dir.display()))
 }
 
-/// Returns whether `dir` is empty, ignoring quarantined data and `lost+found`.
-fn is_empty(dir: &Path) -> io::Result<bool> {
-    let is_ignored = |name: std::ffi::OsString| name == LOST_AND_FOUND || is_quarantined(&name);
+/// Returns whether `dir` is empty, ignoring quarantined data, the guard file and `lost+found`.
+pub(super) fn is_empty(dir: &Path) -> io::Result<bool> {
+    let is_ignored = |name: std::ffi::OsString| {
+        name == LOST_AND_FOUND || name == RELEASE_GUARD || is_quarantined(&name)
+    };
     Ok(fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|entry| is_ignored(entry.file_name()))))
 }
 
@@ -94,20 +106,21 @@ fn link(log: &Path, wal_dir: &Path, owner: &str) -> anyhow::Result<()> {
         bail!("--wal-dir {} is not empty and does not belong to this member", wal_dir.display());
     }
     let write = || {
-        let path = target.join(OWNER_FILE);
+        let path = target.join(WAL_OWNER_FILE);
         fs::write(&path, owner)?;
         File::open(&path)?.sync_all()?;
         File::open(&target)?.sync_all()?;
-        let data_dir = parent_dir(log);
-        let relative = target.strip_prefix(fs::canonicalize(data_dir)?);
-        symlink(relative.unwrap_or(&target), log)?;
-        File::open(data_dir)?.sync_all()
+        let member = fs::canonicalize(parent_dir(log))?;
+        let beside = || Some(Path::new("..").join(target.strip_prefix(member.parent()?).ok()?));
+        let relative = target.strip_prefix(&member).ok().map(Path::to_owned).or_else(beside);
+        symlink(relative.as_ref().unwrap_or(&target), log)?;
+        File::open(member)?.sync_all()
     };
     write().with_context(|| format!("--wal-dir {}", wal_dir.display()))
 }
 
 fn check_owner(target: &Path, owner: &str) -> anyhow::Result<()> {
-    match fs::read_to_string(target.join(OWNER_FILE)) {
+    match fs::read_to_string(target.join(WAL_OWNER_FILE)) {
         Ok(actual) if actual == owner => Ok(()),
         Ok(_) => bail!("--wal-dir {} holds the log of another member", target.display()),
         Err(error) => Err(error).with_context(|| {
@@ -120,7 +133,8 @@ fn check_owner(target: &Path, owner: &str) -> anyhow::Result<()> {
 pub(super) fn log_options(data_dir: &DataDir) -> raft_log::Options {
     let segment_bytes = storage::SizeUnit::for_dir(&data_dir.log()).times(2);
     let options = raft_log::Options::new(data_dir.log(), segment_bytes, LOG_CACHE_BYTES);
-    raft_log::Options { keys: data_dir.keys().clone(), ..options }
+    let marker_dir = Some(data_dir.member().to_owned());
+    raft_log::Options { keys: data_dir.keys().clone(), marker_dir, ..options }
 }
 
 #[cfg(test)]
@@ -163,28 +177,34 @@ mod tests {
     fn nested_wal_dir_moves_with_data_dir() {
         let dir = TempDir::new().unwrap();
         let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
-        let target = data.join("member/wal");
-        fs::create_dir(&data).unwrap();
-        for wal_dir in [Some(target.as_path()), Some(&target), None] {
-            prepare_at(&data.join("log"), wal_dir, "1\n").unwrap();
+        for wal_dir in ["member/wal", "disk/wal"] {
+            let (log, target) = (data.join("member/log"), data.join(wal_dir));
+            fs::create_dir_all(data.join("member")).unwrap();
+            for wal_dir in [Some(target.as_path()), Some(&target), None] {
+                prepare_at(&log, wal_dir, "1\n").unwrap();
+            }
+            fs::write(log.join("segment"), "x").unwrap();
+            assert!(target.join("segment").exists());
+            fs::rename(&data, &copy).unwrap();
+            prepare_at(&copy.join("member/log"), Some(&copy.join(wal_dir)), "1\n").unwrap();
+            assert!(copy.join("member/log/segment").exists());
+            fs::remove_dir_all(&copy).unwrap();
         }
-        fs::write(data.join("log/segment"), "x").unwrap();
-        assert!(target.join("segment").exists());
-        fs::rename(&data, &copy).unwrap();
-        prepare_at(&copy.join("log"), Some(&copy.join("member/wal")), "1\n").unwrap();
-        assert!(copy.join("log/segment").exists());
     }
 
     #[test]
-    fn existing_log_is_not_relocated() {
+    fn existing_log_is_relocated_only_by_its_operator() {
         let dir = TempDir::new().unwrap();
-        let (log, target) = (dir.path().join("log"), dir.path().join("wal"));
-        fs::create_dir(&log).unwrap();
+        let (log, target) = (dir.path().join("member/log"), dir.path().join("disk"));
+        fs::create_dir_all(&log).unwrap();
         fs::write(log.join("segment"), "x").unwrap();
+        for same_as_no_flag in ["member/log", "member/wal", "log"] {
+            prepare_at(&log, Some(&dir.path().join(same_as_no_flag)), "1\n").unwrap();
+        }
         rejects(&log, Some(&target), "1\n", "move its files there");
-        prepare_at(&log, Some(&log), "1\n").unwrap();
-        fs::remove_file(log.join("segment")).unwrap();
+        fs::rename(&log, &target).unwrap();
+        fs::create_dir(&log).unwrap();
         prepare_at(&log, Some(&target), "1\n").unwrap();
-        assert!(log.is_symlink());
+        assert!(log.is_symlink() && log.join("segment").exists());
     }
 }

@@ -47,7 +47,7 @@ fn describe_dir(path: &str) -> String {
         format!("{path} is inside an etcd data directory: specify its root, {}", ancestor(1))
     } else if dir.join("db").is_file() {
         format!("{path} is inside an etcd data directory: specify its root, {}", ancestor(2))
-    } else if dir.join("orrery.json").is_file() {
+    } else if base::data_dir::DataDir::exists(dir) {
         format!("{path} is a data directory; use `orrery snapshot save` on a running member")
     } else {
         format!("{path} is a directory")

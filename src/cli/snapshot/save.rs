@@ -6,9 +6,10 @@ use std::{
 };
 
 use clap::Args;
-use tonic::{Request, transport::Channel};
+use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
 use crate::progress::Progress;
+use api::grpc::{ALLOW_STALE_HEADER, LOGIN_HEADER};
 use base::{
     fs::{AtomicFile, IfExists, io_message},
     proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
@@ -27,6 +28,11 @@ pub(super) struct Arguments {
     #[arg(value_name = "FILE")]
     files: Vec<String>,
 
+    /// Save the member's own state even if no quorum confirms it. The snapshot may then lack
+    /// acknowledged writes.
+    #[arg(long)]
+    allow_stale: bool,
+
     #[command(flatten)]
     connection: Connection,
 }
@@ -44,6 +50,9 @@ pub(super) fn run(args: Arguments) -> Result<String, Failure> {
     if !version.is_empty() {
         text.push_str(&format!("Server version {version}\n"));
     }
+    if args.allow_stale {
+        text.push_str("No quorum was asked, so the snapshot may lack acknowledged writes\n");
+    }
     Ok(text)
 }
 
@@ -55,8 +64,15 @@ async fn save(args: &Arguments, file: &Path) -> Result<String, Failure> {
     let mut temp = AtomicFile::create(&part, 0o600)
         .map_err(|error| interrupted(format!("could not open {from} ({})", io_message(&error))))?;
     let mut request = Request::new(SnapshotRequest {});
-    if let Some(token) = args.connection.token(channel.clone()).await? {
-        request.metadata_mut().insert("token", token);
+    let metadata = request.metadata_mut();
+    if args.allow_stale {
+        metadata.insert(ALLOW_STALE_HEADER, MetadataValue::from_static("true"));
+        if let Some((user, password)) = args.connection.login()? {
+            let login = MetadataValue::from_bytes(format!("{user}:{password}").as_bytes());
+            metadata.insert_bin(LOGIN_HEADER, login);
+        }
+    } else if let Some(token) = args.connection.token(channel.clone()).await? {
+        metadata.insert("token", token);
     }
     let resp = MaintenanceClient::new(channel).snapshot(request).await;
     let mut stream = resp.map_err(rpc_failure)?.into_inner();

@@ -28,7 +28,9 @@ impl UpgradeCheck {
                  docs/operate/rolling-upgrade.md#downgrade\n"
             );
         }
-        let mut text = "To roll back, do the same with the old binary.\n".to_owned();
+        let mut text = "To roll back, do the same with the old binary. For 0.3.0 or earlier, move \
+                        each member's\n  files out of member/ first: CHANGELOG.md#return-to-030\n"
+            .to_owned();
         let store = storage::Format::NEWEST as u32;
         let mut converted = self.restart_order();
         converted.retain(|member| {

@@ -24,6 +24,9 @@ const SPAN: Duration = Duration::from_hours(24);
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
+/// A sample that is later than this shows that the process did not run.
+const DELAY_MAX: Duration = Duration::from_secs(2);
+
 /// A longer period is reduced to this many points.
 const POINTS_MAX: usize = 180;
 
@@ -116,6 +119,7 @@ impl Activity {
             lag: status.committed_index.saturating_sub(status.applied_index),
             db_bytes: status.sizes.on_disk,
             disk_free: self.quota.fullest_disk().map_or(0, |(free, _)| free),
+            has_gap: end.at - start.at > INTERVAL + DELAY_MAX,
         };
         let disks_usable = self.quota.disks_usable().map(Option::unwrap_or_default);
         Interval { end: end.at, point, disks_usable }
@@ -131,7 +135,7 @@ impl Activity {
         if !matches!(intervals[..], [_, .., last] if now.at - last.end < INTERVAL / 2) {
             intervals.push(self.interval_until(&now));
         }
-        let points = intervals.chunks(intervals.len().div_ceil(POINTS_MAX)).map(merge).collect();
+        let points = reduce(&intervals);
         MemberActivity { points, events: self.status.health().timeline().recent(span) }
     }
 
@@ -188,6 +192,11 @@ impl Activity {
     }
 }
 
+/// Merges adjacent intervals, of which there must be at least one, into at most [`POINTS_MAX`].
+fn reduce(intervals: &[Interval]) -> Vec<ActivityPoint> {
+    intervals.chunks(intervals.len().div_ceil(POINTS_MAX)).map(merge).collect()
+}
+
 /// Combines intervals into the mean rate, the last sizes, and the peaks of all else.
 fn merge(intervals: &[Interval]) -> ActivityPoint {
     let count = intervals.len() as f32;
@@ -198,7 +207,38 @@ fn merge(intervals: &[Interval]) -> ActivityPoint {
             request_p99: all.request_p99.max(point.request_p99),
             fsync_p99: all.fsync_p99.max(point.fsync_p99),
             lag: all.lag.max(point.lag),
+            has_gap: all.has_gap || point.has_gap,
             ..*point
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_day_keeps_its_peaks_and_gaps() {
+        let (start, count) = (Instant::now(), (SPAN.as_secs() / INTERVAL.as_secs()) as u32);
+        let interval = |n: u32| {
+            let point = ActivityPoint {
+                requests_per_second: if n.is_multiple_of(2) { 0.0 } else { 96.0 },
+                lag: if n == 1000 { 7 } else { 0 },
+                has_gap: n == 5000,
+                db_bytes: n.into(),
+                ..ActivityPoint::default()
+            };
+            Interval { end: start + INTERVAL * n, point, disks_usable: [0; 2] }
+        };
+        tokio::time::advance(SPAN).await;
+        let points = reduce(&Vec::from_iter((1..=count).map(interval)));
+        assert_eq!(points.len(), POINTS_MAX);
+        assert!(points.iter().all(|point| point.requests_per_second == 48.0));
+        let ages = |is: fn(&&ActivityPoint) -> bool| {
+            Vec::from_iter(points.iter().filter(is).map(|point| point.age_seconds))
+        };
+        assert_eq!(ages(|point| point.lag == 7), [76_320]);
+        assert_eq!(ages(|point| point.has_gap), [36_000]);
+        assert_eq!(ages(|point| point.db_bytes == 8640), [0]);
+    }
 }

@@ -39,12 +39,14 @@ impl Admin {
         validate(values).map_err(|reason| Error::Refused(reason.to_owned()))?;
         let members = self.ctx.reader.view(Freshness::Linearizable).await?.members()?;
         let settings = members.capacity.with(change);
-        let mut resp = SetCapacityResponse { settings: Some(settings), objections: Vec::new() };
+        let mut resp = SetCapacityResponse { settings: Some(settings), ..Default::default() };
         // Resetting what was never set must not activate the format.
         if settings == members.capacity {
             return Ok(resp);
         }
         self.ctx.check_support(&members, Format::CAPACITY, "capacity").await?;
+        resp.new_format =
+            self.ctx.format_upgrader.inactive(Format::CAPACITY).map_or(0, Format::to_wire);
         if settings.quota_bytes != members.capacity.quota_bytes {
             let statuses = self.ctx.status().await;
             for id in members.ids().filter(|id| members.role(*id) != Role::Witness) {

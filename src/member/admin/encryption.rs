@@ -26,6 +26,7 @@ pub(super) fn for_member(ctx: &AdminContext, quota: &Quota) -> Option<Encryption
     let (keys, storage) = (ctx.options.keys.clone()?, ctx.storage.clone());
     Some(Encryption::new(EncryptionDeps {
         keys,
+        data_dir: ctx.options.data_dir.clone(),
         storage,
         log: ctx.raft.log(),
         quota: quota.clone(),

@@ -1,14 +1,16 @@
 //! Changes how the cluster serves linearizable reads.
 
+use futures::future::join_all;
 use tracing::info;
 
 use super::Admin;
 use base::{
     proto::{
+        care::MemberCare,
         command::command::Operation,
         read_mode::{ReadMode, ReadModeSet, ReadModeStatus},
     },
-    types::Format,
+    types::{Format, MemberId},
 };
 use node::{Error, Freshness};
 
@@ -16,6 +18,19 @@ impl Admin {
     /// Returns the read mode, and whether this member can use it.
     pub fn read_mode(&self) -> ReadModeStatus {
         self.ctx.raft.read_mode_status()
+    }
+
+    /// Returns the status of each member that responds, as commit wait would judge its clock.
+    pub async fn check_clocks(&self) -> Vec<MemberCare> {
+        let check = async |status: MemberCare| {
+            let reads = self.ctx.raft.check_clock(MemberId(status.id), status.reads.clone()?).await;
+            Some(MemberCare { reads: Some(reads?), ..status })
+        };
+        let mut checks = Vec::new();
+        for status in self.ctx.status().await {
+            checks.push(check(status));
+        }
+        join_all(checks).await.into_iter().flatten().collect()
     }
 
     /// Sets the read mode of all members.

@@ -1,6 +1,6 @@
 //! Members' reports for `orrery status` and the web UI. Nothing here needs a leader.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::join_all;
 use prost::Message;
@@ -14,13 +14,14 @@ use base::{
     proto::{
         care::{ClockRequest, ReportRequest, admin_peer_request::Query},
         diagnosis::{Exposure, ListedMember, MemberReport, PeerLink},
+        etcdserverpb::Member,
         mark::now_ms,
     },
     tls::{LoadedCertificates, ServerTls},
     types::MemberId,
 };
 use node::Freshness;
-use store::alarm::Kind;
+use store::{alarm::Kind, membership::Members};
 
 /// Time for all probes of one link.
 const PROBE_TIME: Duration = Duration::from_millis(1100);
@@ -84,8 +85,10 @@ impl Admin {
             certificate_files: certificates.in_files,
             tls_errors: certificates.errors,
             changed_key_files: key_files.into_iter().flatten().collect(),
+            weak_secrets: ctx.options.weak_secrets(),
             former_cluster_ids: members.former_ids.iter().map(|id| id.0).collect(),
             excluded_data,
+            removed_members: removed_members(&members),
             quota_forecast,
             disk_forecast,
             links: Vec::new(),
@@ -181,4 +184,16 @@ impl Admin {
             cause: cause.into(),
         }
     }
+}
+
+/// Returns one removed member for each set of client URLs that no member uses. A member that is
+/// replaced again and again thus does not enlarge the report.
+fn removed_members(members: &Members) -> Vec<Member> {
+    let urls = members.rows.iter().map(|row| &row.member.client_ur_ls);
+    let mut seen = BTreeSet::from_iter(urls);
+    let removed = members.removed.iter().map(|row| &row.member);
+    removed
+        .filter(|member| !member.name.is_empty() && seen.insert(&member.client_ur_ls))
+        .cloned()
+        .collect()
 }

@@ -10,8 +10,7 @@ use tokio::time::timeout;
 
 use base::{
     dependency::{Dependency, Kind, single_flight::SingleFlight},
-    small_file,
-    text_encoding::trim_secret,
+    small_file::SecretFile,
 };
 
 /// A file that takes longer is reported as a stalled dependency instead.
@@ -50,6 +49,6 @@ impl KeyFile {
 }
 
 fn read(path: &Path) -> Content {
-    let bytes = small_file::read(path).map_err(|error| error.to_string())?;
-    Ok(Sha256::digest(trim_secret(&bytes)).into())
+    let file = SecretFile::read(path).map_err(|error| error.to_string())?;
+    Ok(Sha256::digest(file.bytes()).into())
 }

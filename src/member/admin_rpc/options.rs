@@ -2,10 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use bytes::Bytes;
-use sha2::{Digest, Sha256};
-
-use super::KeyFile;
+use super::{JoinPolicy, KeyFile, ListenerTls};
 use audit::chain::Destination;
 use backup::BackupStore;
 use base::{
@@ -26,12 +23,16 @@ pub struct Options {
     /// data is corrupt.
     pub can_join: bool,
     pub join_policy: JoinPolicy,
+    /// Decides whether a certificate can be a client's.
+    pub listener_tls: Option<ListenerTls>,
     /// The value of `--auto-compaction-retention`.
     pub retention: CompactionRetention,
     /// The TLS settings of the client and peer listeners.
     pub tls: Vec<ServerTls>,
     /// The join token and the JWT keys.
     pub key_files: Vec<KeyFile>,
+    /// The value of `--data-dir`, which holds the data that was set aside.
+    pub data_dir: PathBuf,
     /// Directories with this member's data from before forced recoveries that excluded it.
     pub excluded_data: Vec<PathBuf>,
     /// What the flags leave open.
@@ -48,31 +49,12 @@ pub struct Options {
     pub scratch: Option<PathBuf>,
 }
 
-/// Authentication required to join through this member.
-#[derive(Clone, Debug, Default)]
-pub struct JoinPolicy {
-    /// Whether the peer ports require a certificate from the peer CA.
-    pub by_certificate: bool,
-    /// The join token, hashed by [`JoinPolicy::digest`].
-    pub token: Option<Bytes>,
-}
-
-impl JoinPolicy {
-    /// Returns the hash that represents `token` in a join request.
-    pub fn digest(token: &[u8]) -> Bytes {
-        Bytes::copy_from_slice(&Sha256::digest(token))
-    }
-
-    pub(crate) fn check(&self, presented: &[u8]) -> Result<(), String> {
-        // Hash both again so that the comparison's timing leaks nothing.
-        let is_valid = |token: &Bytes| JoinPolicy::digest(token) == JoinPolicy::digest(presented);
-        match &self.token {
-            Some(token) if is_valid(token) => Ok(()),
-            Some(_) => Err("--join-token-file does not match the members' token".to_owned()),
-            None if self.by_certificate => Ok(()),
-            None => Err("the contacted member has neither --peer-trusted-ca-file nor \
-                 --join-token-file, and rejects all joins"
-                .to_owned()),
-        }
+impl Options {
+    /// Describes the backup key and the join token, if they are not known to be secret.
+    pub(crate) fn weak_secrets(&self) -> Vec<String> {
+        let key = self.backup.as_ref().and_then(BackupStore::key_weakness);
+        let token = self.join_policy.token.as_ref().and_then(|token| token.weakness);
+        let all = [("--backup-key-file", key), ("--join-token-file", token)].into_iter();
+        all.filter_map(|(flag, weakness)| Some(format!("{flag} is weak: {}", weakness?))).collect()
     }
 }

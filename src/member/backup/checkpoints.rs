@@ -1,11 +1,11 @@
 //! Checkpoint uploads. A checkpoint is due once the log since the last one has outgrown it.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, time::Duration};
 
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::sleep};
 use tracing::info;
 
-use super::{UploadKind, Uploader, log_chunks::cost};
+use super::{RETRY, UploadKind, Uploader, log_chunks::cost};
 use backup::{Error, ObjectName};
 use base::proto::care::{BackupCheckpoint, BackupPart, Mark};
 use storage::{Scope, Snapshot, spawn_off_thread, yielding};
@@ -14,7 +14,10 @@ use storage::{Scope, Snapshot, spawn_off_thread, yielding};
 const PART_CHUNKS: usize = 8;
 
 /// Attempts per part before the checkpoint is abandoned, because its snapshot pins old rows.
-const PART_ATTEMPTS: usize = 8;
+const PART_ATTEMPTS: usize = 12;
+
+/// The pause between these attempts doubles up to this, so that they outlast 40 s of throttling.
+const PART_DELAY_MAX: Duration = Duration::from_secs(5);
 
 impl Uploader<'_> {
     pub(super) async fn checkpoint_loop(&self) -> Infallible {
@@ -61,12 +64,13 @@ impl Uploader<'_> {
             membership: membership.unwrap_or_default(),
             membership_from: from.map(Mark::from_id),
             uptime_ms: self.uptime_ms(),
+            is_encrypted: Some(self.is_encrypted()),
         };
         let put = || async {
             let name = dir.with_range((dir.first, dir.last), bytes);
             self.timeline.put_checkpoint(&name, checkpoint.clone()).await.map(|()| name)
         };
-        with_retries(put).await
+        self.with_retries(put).await
     }
 
     /// Uploads the parts of `snapshot` and returns their paths and total size.
@@ -90,20 +94,29 @@ impl Uploader<'_> {
         while let Some(chunks) = rx.recv().await {
             let (part, at) = (BackupPart { chunks: chunks? }, (dir, paths.len()));
             bytes += part.chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
-            paths.push(with_retries(|| self.timeline.put_part(at, part.clone())).await?);
+            paths.push(self.with_retries(|| self.timeline.put_part(at, part.clone())).await?);
         }
         Ok((paths, bytes))
     }
-}
 
-async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<T, Error>
-where
-    F: Future<Output = Result<T, Error>>,
-{
-    for _ in 1..PART_ATTEMPTS {
-        if let Ok(done) = attempt().await {
-            return Ok(done);
+    /// Uploads one object of a checkpoint. Its failures are reported until it succeeds, and those
+    /// of an abandoned checkpoint until a whole one does.
+    async fn with_retries<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let (kind, mut delay) = (UploadKind::Checkpoints, RETRY);
+        let was_healthy = self.backup.progress.borrow().errors[kind as usize].is_empty();
+        let mut outcome = attempt().await;
+        for _ in 1..PART_ATTEMPTS {
+            let Err(error) = &outcome else { break };
+            self.backup.record_result(kind, Err(error));
+            sleep(delay).await;
+            (delay, outcome) = ((delay * 2).min(PART_DELAY_MAX), attempt().await);
         }
+        if was_healthy && outcome.is_ok() {
+            self.backup.record_result(kind, Ok(()));
+        }
+        outcome
     }
-    attempt().await
 }

@@ -1,4 +1,4 @@
-//! Detects a backup key that exists only in this member's memory.
+//! Detects a backup key that is weak, or exists only in this member's memory.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use tokio::time::sleep;
 use tracing::error;
 
 use super::Backup;
-use backup::BackupStore;
+use backup::{BackupStore, Error, History};
+use base::small_file::GENERATE_ADVICE;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -28,4 +29,23 @@ impl Backup {
             sleep(INTERVAL).await;
         }
     }
+}
+
+/// Refuses a weak key, unless the store already has a backup that is encrypted with it.
+pub(super) async fn check_strength(store: &BackupStore) -> Result<(), Error> {
+    let Some(weakness) = store.key_weakness() else { return Ok(()) };
+    for timeline in History::all(store).await?.iter().flat_map(|h| &h.timelines).rev() {
+        for name in timeline.checkpoints().await?.iter().rev() {
+            match timeline.checkpoint(name).await {
+                Ok(_) if !store.has_outdated_key(&timeline.checkpoint_path(name)).await? => {
+                    return Ok(());
+                }
+                Err(error @ Error::Unreachable(_)) => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+    Err(Error::Config(format!(
+        "no backup is begun with the key in --backup-key-file: {weakness}; {GENERATE_ADVICE}"
+    )))
 }

@@ -64,6 +64,13 @@ impl Uploader<'_> {
         }
     }
 
+    /// Returns whether this member encrypts its data directory. Every chunk records that, so a
+    /// change needs no new checkpoint.
+    pub(super) fn is_encrypted(&self) -> bool {
+        let keys = self.backup.ctx.options.keys.as_ref();
+        keys.is_some_and(|keys| keys.keyring().active().is_some())
+    }
+
     /// Uploads a chunk, using a fresh name for each attempt.
     async fn put(&self, dir: ObjectName, name: ObjectName, chunk: BackupChunk) {
         let attempt = || async {
@@ -110,6 +117,7 @@ impl Uploader<'_> {
             marks: Vec::from_iter(rev_mark.map(|mark| Mark { unix_ms: end.unix_ms, ..mark })),
             durable_index: Some(self.backup.progress.borrow().uploaded.map_or(0, |m| m.index)),
             uptime_ms: self.uptime_ms(),
+            is_encrypted: Some(self.is_encrypted()),
         };
         let name =
             ObjectName::at(&Mark { index: rev_mark.map_or(0, |m| m.index), ..end }, self.term);

@@ -3,10 +3,10 @@
 
 use std::{convert::Infallible, fmt::Display, fs, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{error, info};
 
-use super::{UploadKind, Uploader};
+use super::{RETRY, UploadKind, Uploader};
 use crate::admin_rpc::AdminRpcError;
 use backup::{Error, ObjectName, Restore, RestorePlan, RestoreTarget, Retention};
 use base::proto::{care::admin_peer_request::Query, mark::now_ms};
@@ -22,12 +22,26 @@ const SHORT_DELAY: Duration = Duration::from_secs(600);
 /// Free space to leave beyond the estimated size of a restore test.
 const HEADROOM_BYTES: u64 = 1 << 30;
 
+/// Time for which a restore test repeats a read while the store is busy.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+
 const DAY_MS: u64 = 86_400_000;
+
+/// A restore test that has passed.
+#[derive(Clone, Copy)]
+struct PassedTest {
+    /// The state that was restored.
+    state: ObjectName,
+    /// The checkpoint from which it was restored.
+    checkpoint: ObjectName,
+}
 
 impl Uploader<'_> {
     pub(super) async fn restore_test_loop(&self) -> Infallible {
         let interval = self.backup.ctx.settings.backup_trial_interval;
         let mut failed_at: Option<Instant> = None;
+        // The last test while its pruning is outstanding, and the pause after the next failure.
+        let (mut unpruned, mut delay) = (None, RETRY);
         loop {
             self.check_access(&self.wait_for(|p| p.checkpoint).await).await;
             let (since_ms, period) = match self.backup.progress.borrow().last_test {
@@ -37,9 +51,21 @@ impl Uploader<'_> {
             // `abs_diff`, so that a timestamp from a fast clock cannot postpone the test.
             let is_due = u128::from(now_ms().abs_diff(since_ms)) >= period.as_millis();
             if is_due && failed_at.is_none_or(|at| at.elapsed() >= interval.min(SHORT_DELAY)) {
-                failed_at = (!self.test_and_prune().await).then(Instant::now);
+                (unpruned, delay) = (self.run_test().await, RETRY);
+                failed_at = unpruned.is_none().then(Instant::now);
             }
-            sleep(interval.min(CHECK_INTERVAL)).await;
+            let next_check = Instant::now() + interval.min(CHECK_INTERVAL);
+            while let Some(test) = unpruned {
+                let result = self.prune(test).await;
+                self.backup.record_result(UploadKind::Pruning, result.as_ref().copied());
+                unpruned = result.is_err().then_some(test);
+                if result.is_ok() || Instant::now() + delay >= next_check {
+                    break;
+                }
+                sleep(delay).await;
+                delay *= 2;
+            }
+            sleep_until(next_check).await;
         }
     }
 
@@ -68,11 +94,11 @@ impl Uploader<'_> {
         });
     }
 
-    /// Runs a restore test and prunes if it passes. Returns whether it passed.
-    async fn test_and_prune(&self) -> bool {
+    /// Runs a restore test and reports its result. Returns `None` if it failed.
+    async fn run_test(&self) -> Option<PassedTest> {
         let progress = &self.backup.progress;
-        let (test, checkpoint) = match self.restore_test().await {
-            Ok(names) => names,
+        let test = match self.restore_test().await {
+            Ok(test) => test,
             Err(error) => {
                 error!(%error, "backup restore test failed");
                 // A new checkpoint does not depend on any existing object.
@@ -81,34 +107,45 @@ impl Uploader<'_> {
                     p.needs_checkpoint |= is_broken;
                     p.test_error = error.to_string();
                 });
-                return false;
+                return None;
             }
         };
-        info!(revision = test.revision, "backup restore test passed");
-        progress.send_modify(|p| (p.last_test, p.test_error) = (Some(test), String::new()));
-        let retain_ms = self.backup.ctx.settings.backup_retention_days.saturating_mul(DAY_MS);
-        let prune = async {
-            self.timeline.put_restore_test(&test).await?;
-            let (_, now) = self.backup.marked_snapshot()?;
-            let is_confirmed =
-                self.backup.integrity.confirm_data(&now).await.map_err(Error::NotFound)?;
-            let cutoff = self.uptime_ms().checked_sub(retain_ms).filter(|_| is_confirmed);
-            let Some(since_uptime_ms) = cutoff else { return Ok(()) };
-            let since_ms = now.unix_ms.saturating_sub_unsigned(retain_ms);
-            self.timeline.prune(Retention { since_ms, since_uptime_ms }, checkpoint.index).await
-        };
-        self.backup.record_result(UploadKind::Checkpoints, prune.await.as_ref().map(drop));
-        true
+        info!(revision = test.state.revision, "backup restore test passed");
+        progress.send_modify(|p| (p.last_test, p.test_error) = (Some(test.state), String::new()));
+        Some(test)
     }
 
-    /// Restores the current state and compares hashes. Returns the names of that state and of the
-    /// checkpoint used.
-    async fn restore_test(&self) -> Result<(ObjectName, ObjectName), Error> {
+    /// Deletes expired objects, and then records `test`. If this fails, a later leader therefore
+    /// repeats both at once, and reports the error again.
+    async fn prune(&self, test: PassedTest) -> Result<(), Error> {
+        let retain_ms = self.backup.ctx.settings.backup_retention_days.saturating_mul(DAY_MS);
+        let (_, now) = self.backup.marked_snapshot()?;
+        let is_confirmed =
+            self.backup.integrity.confirm_data(&now).await.map_err(Error::NotFound)?;
+        let has_failed =
+            !self.backup.progress.borrow().errors[UploadKind::Pruning as usize].is_empty();
+        match self.uptime_ms().checked_sub(retain_ms) {
+            Some(since_uptime_ms) if is_confirmed => {
+                let since_ms = now.unix_ms.saturating_sub_unsigned(retain_ms);
+                let retention = Retention { since_ms, since_uptime_ms };
+                self.timeline.prune(retention, test.checkpoint.index).await?;
+            }
+            // Skipping the deletion does not show that the earlier error is gone.
+            Some(_) if has_failed => {
+                return Err(Error::NotFound("no other voter confirms the leader's data".into()));
+            }
+            Some(_) | None => {}
+        }
+        self.timeline.put_restore_test(&test.state).await
+    }
+
+    /// Restores the current state and compares hashes.
+    async fn restore_test(&self) -> Result<PassedTest, Error> {
         let (snapshot, mark) = self.backup.marked_snapshot()?;
         let expected = hash(snapshot).await?;
         self.wait_for(|p| p.uploaded.filter(|m| m.index >= mark.index)).await;
-        let plan =
-            RestorePlan::find(&self.timeline, RestoreTarget::Index(mark.index), u64::MAX).await?;
+        let timeline = self.timeline.clone().with_retry(BUSY_TIMEOUT);
+        let plan = RestorePlan::find(&timeline, RestoreTarget::Index(mark.index), u64::MAX).await?;
         let plan = plan.ok_or_else(|| Error::NotFound("no usable checkpoint".to_owned()))?;
         let dir = self.scratch_dir(plan.bytes())?;
         let path = dir.path().to_owned();
@@ -124,7 +161,10 @@ impl Uploader<'_> {
         let actual = actual.await;
         off_thread(move || drop((storage, dir))).await;
         match actual? == expected {
-            true => Ok((ObjectName::at(&mark, self.term), plan.checkpoint)),
+            true => Ok(PassedTest {
+                state: ObjectName::at(&mark, self.term),
+                checkpoint: plan.checkpoint,
+            }),
             false => Err(Error::NotFound(format!(
                 "restored state differs from the leader's data at revision {}",
                 mark.revision

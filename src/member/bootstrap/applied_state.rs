@@ -2,7 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::{Options, bootstrap::apply_notifier::ApplyNotifier};
+use crate::{
+    Options,
+    bootstrap::apply_notifier::{ApplyNotifier, AuthState},
+};
 use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch};
 use node::{
     auth::Tokens,
@@ -15,16 +18,10 @@ use storage::Storage;
 use store::{alarm::Alarms, membership::Members, migration::Connections, mvcc::Head};
 use watch_hub::WatchHub;
 
-/// The in-memory auth state: tokens and cached permissions.
-pub(crate) struct AuthState {
-    pub(crate) tokens: Tokens,
-    pub(crate) cache: AuthCache,
-}
-
 impl AuthState {
     pub(crate) fn new(options: &Options) -> AuthState {
         let tokens = Tokens::new(options.credentials.token_ttl());
-        AuthState { tokens, cache: AuthCache::default() }
+        AuthState { tokens, cache: AuthCache::default(), changes: watch::Sender::default() }
     }
 }
 
@@ -71,7 +68,8 @@ impl AppliedState {
             compactions: compactions.clone(),
             hub: hub.clone(),
             lessor: lessor.clone(),
-            tokens: auth.tokens.clone(),
+            auth: auth.clone(),
+            rules_version: Default::default(),
         };
         let state = AppliedState {
             members: members_rx,

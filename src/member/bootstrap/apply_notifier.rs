@@ -11,7 +11,7 @@ use node::{
     proposal::pending::PendingProposals,
 };
 use raft::{ApplyEvent, EntryType};
-use state_machine::{Compaction, Reply, View, rate_limit, region_policy};
+use state_machine::{AuthCache, Compaction, Reply, RulesVersion, View, rate_limit, region_policy};
 use storage::Storage;
 use store::{
     alarm::Alarms,
@@ -21,6 +21,15 @@ use store::{
     mvcc::{self, Head},
 };
 use watch_hub::WatchHub;
+
+/// The in-memory auth state: tokens and cached permissions.
+#[derive(Clone)]
+pub(crate) struct AuthState {
+    pub(crate) tokens: Tokens,
+    pub(crate) cache: AuthCache,
+    /// Notified when users or roles have changed.
+    pub(crate) changes: watch::Sender<()>,
+}
 
 /// Notifies the member's components of applied entries and installed snapshots.
 pub(crate) struct ApplyNotifier {
@@ -36,11 +45,15 @@ pub(crate) struct ApplyNotifier {
     pub(crate) hub: WatchHub,
     /// Set once Raft is running. No lease timers exist before that.
     pub(crate) lessor: Arc<OnceLock<Lessor>>,
-    pub(crate) tokens: Tokens,
+    pub(crate) auth: AuthState,
+    pub(crate) rules_version: RulesVersion,
 }
 
 impl ApplyNotifier {
     pub(crate) fn notify(&mut self, event: ApplyEvent) {
+        if self.auth.cache.has_changed(&mut self.rules_version) {
+            self.auth.changes.send_replace(());
+        }
         let outcomes = match event {
             ApplyEvent::Applied(outcomes) => outcomes,
             ApplyEvent::SnapshotInstalled(_) => {
@@ -104,7 +117,7 @@ impl ApplyNotifier {
     }
 
     fn on_auth_change(&self, change: &auth::Change) {
-        self.tokens.apply(change, Instant::now());
+        self.auth.tokens.apply(change, Instant::now());
         match change {
             auth::Change::Enabled => info!("enabled authentication"),
             auth::Change::Disabled => info!("disabled authentication"),

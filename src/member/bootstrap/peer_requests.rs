@@ -1,6 +1,6 @@
 //! Handles peer requests, whether they arrive over the network or from this process.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -17,11 +17,13 @@ use crate::{
     recovery::QuorumRecovery,
 };
 use base::{
+    proto::care::{AdminPeerReply, admin_peer_request::Query},
     proto::peer::{
         CampaignReply, HeldVote, LeaseOrderReply, LeaseRenewReply, LeaseTimeToLiveReply,
         LeasesRenewReply, LogSharedReply, MemberHealthReply, MemberPromoteReply, NotLeader,
         Propose, ProposeOnce, ProposeReply, ReadIndexReply, Trace, reply::Reply, request::Request,
     },
+    sync::watch,
     types::{LeaseId, MemberId, TraceContext},
 };
 use migration::MigrationSender;
@@ -59,11 +61,12 @@ type Services = (PeerVersions, MigrationSender, LocalUsage, AdminRpcHandler, Hea
 #[derive(Clone)]
 pub(crate) struct PeerRequestHandler {
     raft: Raft,
+    participants: watch::Receiver<BTreeSet<MemberId>>,
     lessor: Lessor,
     hashes: Hashes,
     placement: Placement,
     tuner: ElectionTimeoutTuner,
-    recovery: QuorumRecovery,
+    pub(super) recovery: QuorumRecovery,
     in_flight: Arc<Semaphore>,
     fence: EpochFence,
     versions: PeerVersions,
@@ -85,6 +88,7 @@ impl PeerRequestHandler {
         let in_flight = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
         let resolver = PeerAddressResolver::new(&raft, &versions);
         PeerRequestHandler {
+            participants: raft.participants(),
             raft,
             lessor,
             hashes,
@@ -115,6 +119,9 @@ impl PeerRequestHandler {
         let not_leader = Reply::NotLeader(NotLeader {});
         if self.placement.is_witness() && needs_keys(&request) {
             return not_leader;
+        }
+        if needs_membership(&request) && !self.is_member(from) {
+            return refusal(&request);
         }
         match request {
             Request::Propose(propose) => Reply::Propose(self.propose(propose).await),
@@ -158,7 +165,7 @@ impl PeerRequestHandler {
             Request::Health(report) => Reply::Health(self.health.exchange(from, report)),
             Request::Liveness(req) => Reply::Liveness(self.raft.on_liveness(from, req).await),
             Request::Suspicion(req) => Reply::Suspicion(self.raft.on_suspicion(from, req)),
-            Request::ClockProbe(_) => Reply::ClockProbe(self.raft.clock_reading()),
+            Request::ClockProbe(probe) => Reply::ClockProbe(self.raft.answer_clock_probe(probe)),
             Request::Timing(req) => Reply::Timing(self.tuner.handle(req).await),
             Request::Announce(req) => Reply::Announce(self.resolver.on_announce(from, req).await),
             Request::History(history) => Reply::History(self.raft.history().respond(from, history)),
@@ -170,6 +177,12 @@ impl PeerRequestHandler {
             Request::Care(req) => Reply::Care(self.admin.handle(from, *req).await.into()),
             Request::Clusters(_) | Request::Forwarded(_) => self.migration.call(request).await,
         }
+    }
+
+    /// Returns whether Raft's configuration has `id`. The transport also admits other peers,
+    /// because this member's configuration may be stale.
+    fn is_member(&self, id: MemberId) -> bool {
+        id == self.raft.id() || self.participants.borrow().contains(&id)
     }
 
     /// Returns the lease ids in order of expiry, or `None` if this member is not the leader.
@@ -310,6 +323,31 @@ fn needs_keys(request: &Request) -> bool {
     }
 }
 
+/// Returns whether `request` changes the cluster or reads its data. A peer that is not a member
+/// would bypass the join policy with it.
+fn needs_membership(request: &Request) -> bool {
+    match request {
+        // A member with a stale configuration can still be diagnosed.
+        Request::Care(req) => !matches!(
+            req.query,
+            None | Some(Query::Status(_) | Query::Clock(_) | Query::Report(_) | Query::Activity(_))
+        ),
+        Request::RegionLead(_) => true,
+        request => needs_keys(request),
+    }
+}
+
+/// Returns the reply to a request that needs membership. A new member repeats its request.
+fn refusal(request: &Request) -> Reply {
+    match request {
+        Request::Care(_) => {
+            let error = "the sender is not in this member's configuration".to_owned();
+            Reply::Care(AdminPeerReply { error, ..Default::default() }.into())
+        }
+        _ => Reply::NotLeader(NotLeader {}),
+    }
+}
+
 fn to_vote(HeldVote { member, term, node }: HeldVote) -> VoteReport {
     VoteReport { voter: MemberId(member), term, node }
 }
@@ -326,6 +364,22 @@ fn traces(traces: &[Trace]) -> Vec<(usize, TraceContext)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::proto::care::AdminPeerRequest;
+
+    #[test]
+    fn only_members_may_change_the_cluster() {
+        let admin = |query| Request::Care(Box::new(AdminPeerRequest { query: Some(query) }));
+        for request in [
+            Request::Propose(Default::default()),
+            Request::ProposeOnce(Default::default()),
+            Request::Clusters(Default::default()),
+            admin(Query::Join(Default::default())),
+            admin(Query::SetMembers(Default::default())),
+        ] {
+            assert!(needs_membership(&request), "{request:?}");
+        }
+        assert!(!needs_membership(&admin(Query::Status(Default::default()))));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn full_log_queue_delays_then_rejects_proposals() {

@@ -11,7 +11,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{ExitReason, Options, bootstrap::peer_requests::PeerRequestHandler};
 use base::{
-    proto::peer::{self, request::Request},
+    proto::{
+        care::history_identity::Origin,
+        peer::{self, request::Request},
+    },
     sync::watch,
     telemetry::traces,
     types::{ClusterId, MemberId, Timing},
@@ -22,11 +25,15 @@ use raft::{
     message::RemoteError,
     transport::{self, PeerFilter, Refusal},
 };
-use store::membership::Members;
+use storage::Storage;
+use store::membership::{Members, history};
 
 /// Rejects members that have lost their data, and removed members that Raft no longer needs.
 pub(crate) struct MemberFilter {
+    /// This member's ID and incarnation.
+    own: (MemberId, u64),
     members: watch::Receiver<Arc<Members>>,
+    storage: Storage,
     /// Set before any peer connection is accepted.
     participants: OnceLock<watch::Receiver<BTreeSet<MemberId>>>,
     /// Signalled when a peer reports that this member no longer belongs to the cluster.
@@ -35,15 +42,29 @@ pub(crate) struct MemberFilter {
 
 impl MemberFilter {
     pub(crate) fn new(
+        own: (MemberId, u64),
         members: watch::Receiver<Arc<Members>>,
+        storage: Storage,
         exit: watch::Sender<Option<ExitReason>>,
     ) -> MemberFilter {
-        MemberFilter { members, participants: OnceLock::new(), exit }
+        MemberFilter { own, members, storage, participants: OnceLock::new(), exit }
     }
 
     pub(crate) fn set_participants(&self, participants: watch::Receiver<BTreeSet<MemberId>>) {
         // Only called once.
         let _ = self.participants.set(participants);
+    }
+
+    /// Returns whether `peer` may have the data from before a restore. A restored cluster can have
+    /// the IDs of the old one, whose members then take the restored ones for damaged or removed.
+    fn may_predate_restore(&self, peer: MemberId, incarnation: u64) -> bool {
+        let members = self.members.borrow().clone();
+        let (id, own_incarnation) = self.own;
+        // Until a quorum has accepted this member, it may be the only one that was restored.
+        members.has_incarnation(id, own_incarnation)
+            && !members.was_published(peer, incarnation)
+            && history::read(&self.storage.snapshot())
+                .is_ok_and(|history| history.origin() == Origin::Restore)
     }
 
     fn is_participant(&self, member: MemberId) -> bool {
@@ -71,7 +92,7 @@ impl PeerFilter for MemberFilter {
         self.members.borrow().former_ids.contains(&cluster)
     }
 
-    fn on_refused(&self, _: MemberId, refusal: &Refusal) {
+    fn on_refused(&self, peer: MemberId, incarnation: u64, refusal: &Refusal) {
         let reason = match refusal {
             Refusal::RemovedMember => ExitReason::Removed,
             Refusal::WrongIncarnation => ExitReason::DataLost,
@@ -84,7 +105,9 @@ impl PeerFilter for MemberFilter {
             | Refusal::NewerFormat
             | Refusal::Other(_) => return,
         };
-        self.exit.send_replace(Some(reason));
+        if !self.may_predate_restore(peer, incarnation) {
+            self.exit.send_replace(Some(reason));
+        }
     }
 }
 
@@ -152,7 +175,7 @@ fn payload_bytes_max(request_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::Member;
+    use base::proto::{care::HistoryIdentity, etcdserverpb::Member};
     use store::membership::MemberRow;
 
     /// Member 1 is listed. 2 is removed but still in the Raft configuration. 3 is fully removed.
@@ -167,7 +190,9 @@ mod tests {
             ..Members::default()
         };
         let (exit, exit_rx) = watch::channel(None);
-        let filter = MemberFilter::new(watch::channel(Arc::new(members)).1, exit);
+        let storage = Storage::open(storage::Location::Memory).unwrap();
+        let members = watch::channel(Arc::new(members)).1;
+        let filter = MemberFilter::new((MemberId(1), 11), members, storage, exit);
         filter.set_participants(watch::channel(BTreeSet::from([MemberId(1), MemberId(2)])).1);
         (filter, exit_rx)
     }
@@ -197,12 +222,28 @@ mod tests {
         #[track_caller]
         fn check(refusal: Refusal, expected: Option<ExitReason>) {
             let (filter, exit_rx) = filter();
-            filter.on_refused(MemberId(1), &refusal);
+            filter.on_refused(MemberId(9), 99, &refusal);
             assert_eq!(*exit_rx.borrow(), expected);
         }
         check(Refusal::RemovedMember, Some(ExitReason::Removed));
         check(Refusal::WrongIncarnation, Some(ExitReason::DataLost));
         check(Refusal::ClusterRecovered, Some(ExitReason::Excluded));
         check(Refusal::WrongCluster, None);
+    }
+
+    #[test]
+    fn restored_member_heeds_only_members_of_its_own_history() {
+        for refusal in [Refusal::RemovedMember, Refusal::WrongIncarnation] {
+            let (filter, exit_rx) = filter();
+            let snapshot = filter.storage.snapshot();
+            let mut batch = snapshot.batch();
+            let restored = HistoryIdentity { origin: Origin::Restore.into(), ..Default::default() };
+            history::put(&mut batch, &restored);
+            batch.write().unwrap();
+            filter.on_refused(MemberId(2), 23, &refusal);
+            assert_eq!(*exit_rx.borrow(), None);
+            filter.on_refused(MemberId(2), 22, &refusal);
+            assert!(exit_rx.borrow().is_some());
+        }
     }
 }

@@ -45,6 +45,7 @@ use raft::{
     LocalReads, Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError,
     transport::BoundListener,
 };
+use raft_log::LogReader;
 use storage::Storage;
 use store::membership::Members;
 
@@ -85,7 +86,7 @@ impl RunningNode {
         let lessor = Arc::new(OnceLock::new());
         let (state, mut notifier) = AppliedState::new(&options, &storage, &hub, &pending, &lessor)?;
         let (exit, exit_rx) = watch::channel(None);
-        let filter = Arc::new(MemberFilter::new(state.members.clone(), exit.clone()));
+        let filter = member_filter(&options, &state, &storage, &exit);
         let timing = options.timing.initial(state.members.borrow().timing);
         let peers = Peers::new(transport_options(&options, timing, filter.clone()));
         let checker = checker(&options, timing, &state, &peers);
@@ -121,11 +122,17 @@ impl RunningNode {
         let announcer = AddressAnnouncer::new(&options, &handles.node.membership, &members, &exit);
         let jobs = vec![
             lessor::run(handles.lessor.clone(), raft.clone()).boxed(),
-            roles::retain_log(&options, raft.clone(), storage.clone(), reader, &handles.node.quota),
+            roles::retain_log(
+                &options,
+                raft.clone(),
+                storage.clone(),
+                reader.clone(),
+                &handles.node.quota,
+            ),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
             publish(handles.node.clone(), raft.clone(), members.clone(), attrs).boxed(),
             announcer.run().boxed(),
-            monitor_health(&options, &handles.node, &members, pending.clone()),
+            monitor_health(&options, &handles.node, reader, &members, pending.clone()),
             handles.node.quota.clone().run(raft.clone()).boxed(),
             checks.run(raft.clone()).boxed(),
         ];
@@ -204,6 +211,16 @@ async fn local_reads(options: &Options) -> Arc<LocalReads> {
     LocalReads::start(clocks.clone(), settings.clock_error_bound, formats, *epoch).await
 }
 
+fn member_filter(
+    options: &Options,
+    state: &AppliedState,
+    storage: &Storage,
+    exit: &watch::Sender<Option<ExitReason>>,
+) -> Arc<MemberFilter> {
+    let own = (options.identity.member, options.incarnation);
+    Arc::new(MemberFilter::new(own, state.members.clone(), storage.clone(), exit.clone()))
+}
+
 fn checker(options: &Options, timing: Timing, state: &AppliedState, peers: &Peers) -> HashChecker {
     HashChecker {
         identity: options.identity,
@@ -238,6 +255,7 @@ fn serve_peers(
     options: &Options,
 ) {
     let (version, admin) = (options.version.clone(), handler.admin.clone());
+    let recovery = handler.recovery.clone();
     let handler = Arc::new(handler);
     let service = Arc::new(RaftHandler {
         incoming,
@@ -249,6 +267,7 @@ fn serve_peers(
         }),
         members,
         initial_members: options.initial_members.clone(),
+        forced_history: Box::new(move || recovery.forced_history()),
         version: Box::new(move |versions| VersionInfo::new(&version, versions).json()),
     });
     listeners.into_iter().for_each(|listener| peers.serve(listener, service.clone()));
@@ -259,19 +278,21 @@ fn serve_peers(
 fn monitor_health(
     options: &Options,
     node: &Node,
+    log: LogReader,
     members: &watch::Receiver<Arc<Members>>,
     pending: PendingProposals,
 ) -> BoxFuture<'static, ()> {
     let health = node.status.health().clone();
     let monitor =
         health.run(members.clone(), options.initial_members.clone(), move || pending.oldest());
-    let catch_up = catch_up(node.clone(), members.clone(), options.incarnation);
+    let catch_up = catch_up(node.clone(), log, members.clone(), options.incarnation);
     futures::future::join(monitor, catch_up).map(drop).boxed()
 }
 
 /// Tells the health monitor when this process has caught up. Returns `None` if it stops first.
 async fn catch_up(
     node: Node,
+    log: LogReader,
     mut members: watch::Receiver<Arc<Members>>,
     incarnation: u64,
 ) -> Option<()> {
@@ -286,6 +307,8 @@ async fn catch_up(
             Err(_) => (),
         }
     }
+    // After a crash, a new member must still know that it has the cluster's users and roles.
+    log.flush().await.ok()?;
     node.status.health().set_caught_up();
     Some(())
 }

@@ -29,7 +29,8 @@ const FIRST_SCRUB_DIVISOR: u32 = 24;
 
 #[derive(Clone)]
 pub(crate) struct Corruption {
-    pub(crate) detail: String,
+    /// It goes into reports and support bundles, so it has no key and no text of RocksDB.
+    pub(crate) summary: String,
     /// If false, the other members' data may be at fault instead.
     is_certain: bool,
 }
@@ -45,11 +46,15 @@ impl Integrity {
         METRICS.admin.corrupt.set(0);
         let check_dir = async {
             let Some(is_intact) = &ctx.options.is_intact else { return };
+            let mut is_reported = false;
+            // It goes on afterwards, because the check also notices when other files arrive there.
             while !ctx.raft.is_stopped() {
                 ctx.raft.ticks().sleep(POLL_INTERVAL).await;
                 let is_intact = is_intact.clone();
-                if !off_thread(move || is_intact()).await {
-                    return self.report("its data directory is gone or was replaced".into(), true);
+                if !off_thread(move || is_intact()).await && !is_reported {
+                    let summary = "its data directory is gone or was replaced";
+                    self.report(summary.to_owned(), summary, true);
+                    is_reported = true;
                 }
             }
         };
@@ -76,7 +81,8 @@ impl Integrity {
             let guard = snapshot.cancel_on_drop();
             let scan = move || log.find_corruption().or_else(|| storage.scrub(snapshot));
             if let Some(detail) = off_thread(scan).await {
-                return self.report(detail, true);
+                let summary = "a check of its files has failed; its log has the details";
+                return self.report(summary.to_owned(), &detail, true);
             }
             drop(guard);
             due = Instant::now() + interval;
@@ -106,7 +112,10 @@ impl Integrity {
         if mismatch.is_outvoted {
             self.divergence.send_replace(Some(detail.clone()));
         }
-        self.report(detail, mismatch.is_outvoted);
+        let summary = format!(
+            "its data differs from {others} at revision {revision}; its log names the prefixes"
+        );
+        self.report(summary, &detail, mismatch.is_outvoted);
     }
 
     /// Returns whether the local keys differ from the voter majority's. If so, no keys are served.
@@ -135,7 +144,8 @@ impl Integrity {
         ctx.exit.send_replace(Some(ExitReason::Diverged(detail)));
     }
 
-    fn report(&self, detail: String, is_certain: bool) {
+    /// Records the corruption. Only the log gets the `detail`.
+    fn report(&self, summary: String, detail: &str, is_certain: bool) {
         self.corruption.send_if_modified(|current| {
             let is_new = current.as_ref().is_none_or(|current| is_certain && !current.is_certain);
             if is_new {
@@ -147,7 +157,7 @@ impl Integrity {
                     "detected data corruption on this member"
                 );
                 METRICS.admin.corrupt.set(1);
-                *current = Some(Corruption { detail, is_certain });
+                *current = Some(Corruption { summary, is_certain });
             }
             is_new
         });

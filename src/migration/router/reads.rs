@@ -20,9 +20,12 @@ impl RequestRouter {
     /// Checks that there is data to serve.
     ///
     /// # Errors
-    /// Fails during the standby's initial copy.
+    /// Fails during the standby's initial copy, and like [`RequestRouter::check_protected`].
     pub fn check_readable(&self) -> Result<(), Error> {
-        if self.stage() == Stage::Copying { Err(rejected(StandbyError::Copying)) } else { Ok(()) }
+        match self.stage() {
+            Stage::Copying => Err(rejected(StandbyError::Copying)),
+            _ => self.check_protected(),
+        }
     }
 
     /// Takes a view that meets `freshness` locally and returns one that also meets it relative to
@@ -39,6 +42,7 @@ impl RequestRouter {
     }
 
     async fn catch_up(&self, read: ReadView, freshness: Freshness) -> Result<ReadView, Error> {
+        self.check_protected()?;
         // Use the view's stage: a later cutover may have added revisions that the view lacks.
         let standby = read.view.standby()?;
         if !standby.stage().is_following() {

@@ -215,6 +215,7 @@ impl RequestRouter {
     pub(super) async fn link(&self, deadline: Instant) -> Result<Link, Error> {
         loop {
             check_follows(&self.deps().connections.borrow().standby)?;
+            self.check_protected()?;
             match self.source_link().await {
                 Err(Error::Source(_)) if Instant::now() + RETRY < deadline => sleep(RETRY).await,
                 link => return link,

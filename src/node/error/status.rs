@@ -24,7 +24,7 @@ impl From<Error> for Status {
             Error::Mvcc(error) => from_mvcc(&error),
             Error::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
             Error::LeaderChanged => (Code::Unavailable, "etcdserver: leader changed"),
-            Error::Timeout => (Code::Unavailable, "etcdserver: request timed out"),
+            Error::Timeout => TIMEOUT,
             // Without a leader, etcd's Raft blocks the proposal until the context expires, and etcd
             // returns the plain context error.
             Error::NotProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
@@ -90,6 +90,8 @@ pub const REQUEST_TOO_LARGE: (Code, &str) =
     (Code::InvalidArgument, "etcdserver: request is too large");
 /// clientv3 resends a write only after this message, which grpc-go once used for unsent calls.
 pub const REDIRECTED: (Code, &str) = (Code::Unavailable, "there is no connection available");
+/// etcd's `ErrGRPCTimeout`.
+pub const TIMEOUT: (Code, &str) = (Code::Unavailable, "etcdserver: request timed out");
 /// etcd's `ErrGRPCStopped`.
 pub const STOPPED: (Code, &str) = (Code::Unavailable, "etcdserver: server stopped");
 /// etcd's `ErrGRPCLeaseNotFound`.

@@ -24,6 +24,9 @@ const CONNECT_TIME_MS: u64 = 5000;
 /// The condition of a peer before its first report.
 const UNKNOWN: &str = "unknown";
 
+/// Why a peer is unreachable that has announced its shutdown.
+const SHUT_DOWN: &str = "was shut down";
+
 /// Remembers what was logged last.
 pub(super) struct EventLog {
     raft: Raft,
@@ -173,7 +176,9 @@ impl EventLog {
         for (id, peer) in tracker.peers().iter().filter(|(_, peer)| peer.was_reached) {
             let (condition, cause) = match peer.condition() {
                 Some(condition) => (condition.name(), condition.describe()),
-                None if peer.contact == Contact::Lost => ("unreachable", "does not respond"),
+                None if peer.contact == Contact::Lost => {
+                    ("unreachable", if peer.is_stopping { SHUT_DOWN } else { "does not respond" })
+                }
                 None => continue,
             };
             let previous = self.peers.insert(*id, condition).unwrap_or(UNKNOWN);
@@ -191,7 +196,7 @@ impl EventLog {
         term: u64,
     ) {
         let name = self.name(id);
-        let cause = format!("{name} {cause}");
+        let (is_shut_down, cause) = (cause == SHUT_DOWN, format!("{name} {cause}"));
         let is_healthy = condition == Condition::Healthy.name();
         // Meeting a healthy peer is no change of that peer.
         if !is_healthy || previous != UNKNOWN {
@@ -200,6 +205,7 @@ impl EventLog {
                 () if condition == Condition::Starting.name() => {
                     (EventKind::Change, format!("{name} is starting"))
                 }
+                () if is_shut_down => (EventKind::Change, cause.clone()),
                 () => (EventKind::Fault, cause.clone()),
             };
             self.timeline.push(kind, summary, "");

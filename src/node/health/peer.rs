@@ -29,6 +29,8 @@ pub(super) struct Peer {
     pub(super) was_reached: bool,
     /// Contact was lost repeatedly within [`Limits::flapping`].
     pub(super) is_flapping: bool,
+    /// The latest report has announced a shutdown. Outlasts the loss of contact.
+    pub(super) is_stopping: bool,
     /// The last two times at which contact was lost, oldest first.
     lost_at: [Option<Duration>; 2],
     pub(super) link: LinkProgress,
@@ -118,6 +120,7 @@ impl Peer {
         }
         let state = |report: &HealthReport| (report.condition, report.is_checking);
         let has_changed = old.map(state) != Some(state(&report));
+        self.is_stopping = report.is_stopping;
         self.report = Some(report);
         has_changed
     }

@@ -60,6 +60,12 @@ pub(super) struct Disk {
     free: Option<u64>,
 }
 
+/// Releases the ballast of each full disk among `paths`, since starting a member needs space too.
+pub fn release_ballast_if_full(paths: &[PathBuf], reserve_bytes: i64) {
+    let disks = Disk::all(paths, reserve_bytes).into_iter();
+    disks.filter(Disk::needs_ballast_released).for_each(|mut disk| disk.release_ballast());
+}
+
 impl Disk {
     /// Returns the distinct disks of `paths`, the store's first. `reserve_bytes` is the value of
     /// `--disk-reserve-bytes`. Skips disks that cannot be queried.
@@ -131,12 +137,20 @@ impl Disk {
     pub(super) fn refresh(&mut self) {
         self.free = free_bytes(&self.dir).ok();
         let Some(free) = self.free else { return };
-        let size = (self.reserve / BALLAST_DIVISOR).min(BALLAST_BYTES_MAX);
-        if self.ballast > 0 && free < size {
+        let size = self.ballast_size();
+        if self.needs_ballast_released() {
             self.release_ballast();
         } else if self.can_alloc && self.ballast != size && free > 2 * self.reserve + size {
             self.allocate_ballast(size);
         }
+    }
+
+    fn ballast_size(&self) -> u64 {
+        (self.reserve / BALLAST_DIVISOR).min(BALLAST_BYTES_MAX)
+    }
+
+    fn needs_ballast_released(&self) -> bool {
+        self.ballast > 0 && self.free.is_some_and(|free| free < self.ballast_size())
     }
 
     fn release_ballast(&mut self) {

@@ -33,6 +33,11 @@ pub struct FormatUpgrader {
 }
 
 impl FormatUpgrader {
+    /// Returns `format` if [`FormatUpgrader::require`] would have to activate it.
+    pub fn inactive(&self, format: Format) -> Option<Format> {
+        Some(format).filter(|format| self.members.borrow().format < *format)
+    }
+
     /// Ensures that commands of `format` may be proposed.
     ///
     /// # Errors

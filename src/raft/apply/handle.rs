@@ -17,7 +17,8 @@ use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tracing::info;
 
 use super::{
-    Applier, BATCH_BYTES_MAX, Job, decode_command, inline::InlineApplier, is_closed_timestamp,
+    Applier, BATCH_BYTES_MAX, Job, changes_access, decode_command, inline::InlineApplier,
+    is_closed_timestamp,
 };
 use crate::{
     LocalReads,
@@ -149,6 +150,11 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
                 None if delayed.is_some() => continue,
                 None => return Ok(()),
             };
+            // Diagnosis and recovery check their callers without a quorum, so a crash must not undo
+            // a change of access that clients have seen. openraft has saved the commit position.
+            if batch.iter().any(changes_access) {
+                self.log.flush().await?;
+            }
             self.inline.try_apply(&mut batch, bytes)?;
             if !batch.is_empty() {
                 self.submit(|done| Job::Apply(batch, done)).await??;

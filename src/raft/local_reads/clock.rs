@@ -13,7 +13,7 @@ const STEP_MIN: Micros = MILLISECOND / 2;
 /// The shortest suspension that is reported as one, and not as a step.
 const SUSPENSION_MIN: Micros = 50 * MILLISECOND;
 
-/// Time after a jump for the time daemon to notice it. Longer than any lease.
+/// Time after a jump for the voters to compare their clocks again. Longer than any lease.
 const HOLD_DOWN: Micros = 10 * SECOND;
 
 /// A verdict expires, because the task that renews it may not be running.
@@ -22,7 +22,7 @@ const VERDICT_LIFETIME: Micros = 2 * SECOND;
 /// Reads wait for up to twice the bound, so a larger one saves nothing.
 pub(super) const ERROR_MAX: Micros = 50 * MILLISECOND;
 
-/// The kernel raises its bound by one part in this many of the elapsed time, once a second.
+/// The daemon's bound is raised by one part in this many of its age, taken as a second more.
 const ERROR_GROWTH: Micros = 2000;
 
 /// Why a member falls back to the read index.
@@ -33,7 +33,8 @@ pub(super) enum Fallback {
     #[error("its machine was suspended")]
     Suspended,
     #[error(
-        "its clock's error bound is unknown, because no time daemon such as chrony reports one"
+        "its clock's error bound is unknown: it has no --clock-error-bound, and no local chronyd \
+         has measured the clock against an NTP server since its last step"
     )]
     BoundUnknown,
     #[error("its clock's error bound exceeds {} ms", ERROR_MAX / MILLISECOND)]
@@ -63,8 +64,8 @@ struct State {
     suspended: Micros,
     /// The last jump, and the end of its hold-down.
     jump: Option<(Fallback, Micros)>,
-    /// The kernel's bound, and when it was read.
-    kernel_bound: Option<(Micros, Micros)>,
+    /// The time daemon's bound, and when it was read.
+    daemon_bound: Option<(Micros, Micros)>,
     /// The latest cross-check of this epoch, its mode, and its expiry.
     verdict: Option<(Verdict, ReadMode, Micros)>,
 }
@@ -76,7 +77,7 @@ impl CheckedClock {
             offset: (Micros::MIN, Micros::MAX),
             suspended: clocks.suspended(),
             jump: None,
-            kernel_bound: None,
+            daemon_bound: None,
             verdict: None,
         };
         CheckedClock { clocks, configured_bound: bound, state: Mutex::new(state) }
@@ -86,14 +87,20 @@ impl CheckedClock {
         self.clocks.monotonic()
     }
 
+    /// Returns the error bound that commit wait would use, whatever the mode is.
+    pub(super) fn error_bound(&self) -> Option<Micros> {
+        self.configured_bound
+            .or_else(|| self.clocks.error_bound().map(|it| it + SECOND / ERROR_GROWTH))
+    }
+
     /// Returns the time with its current error bound, whether or not it can be used. Only commit
-    /// wait reads the kernel's bound, because a system call filter may kill the process for that.
+    /// wait asks the time daemon.
     pub(super) fn sample(&self, mode: ReadMode) -> ClockReading {
         let now = self.monotonic();
-        let uses_kernel = mode == ReadMode::CommitWait && self.configured_bound.is_none();
-        let bound = uses_kernel.then(|| self.clocks.error_bound()).flatten();
+        let uses_daemon = mode == ReadMode::CommitWait && self.configured_bound.is_none();
+        let bound = uses_daemon.then(|| self.clocks.error_bound()).flatten();
         let mut state = lock(&self.state);
-        state.kernel_bound = bound.map(|bound| (bound, now));
+        state.daemon_bound = bound.map(|bound| (bound, now));
         self.read(&mut state)
     }
 
@@ -104,8 +111,8 @@ impl CheckedClock {
         if let Some((jump, _)) = state.jump.filter(|(_, end)| now.monotonic_us < *end) {
             return Err(jump);
         }
-        if mode == ReadMode::CommitWait && now.error_us.ok_or(Fallback::BoundUnknown)? > ERROR_MAX {
-            return Err(Fallback::BoundTooLarge);
+        if mode == ReadMode::CommitWait {
+            check_bound(now.error_us)?;
         }
         let current = state.verdict.filter(|(_, of, end)| *of == mode && now.monotonic_us < *end);
         current.ok_or(Fallback::Unconfirmed)?.0.fault.map_or(Ok(now), Err)
@@ -134,7 +141,7 @@ impl CheckedClock {
             epoch: state.epoch,
             monotonic_us: after,
             unix_us,
-            error_us: self.configured_bound.or(state.kernel_bound.map(grown)),
+            error_us: self.configured_bound.or(state.daemon_bound.map(grown)),
             has_quorum: state.verdict.is_some_and(|(verdict, ..)| verdict.has_quorum),
         }
     }
@@ -152,6 +159,16 @@ impl CheckedClock {
         state.jump = Some((jump, now + HOLD_DOWN));
         state.epoch = state.epoch.wrapping_add(1);
         (state.offset, state.verdict) = ((min, max), None);
+        self.clocks.note_step();
+    }
+}
+
+/// Fails unless commit wait can use a clock with this error bound.
+pub(super) fn check_bound(bound: Option<Micros>) -> Result<(), Fallback> {
+    match bound {
+        None => Err(Fallback::BoundUnknown),
+        Some(..=ERROR_MAX) => Ok(()),
+        Some(_) => Err(Fallback::BoundTooLarge),
     }
 }
 
@@ -168,6 +185,7 @@ mod tests {
         suspended: AtomicI64,
         bound: AtomicI64,
         bound_reads: AtomicI64,
+        noted_steps: AtomicI64,
     }
 
     impl Clocks for Manual {
@@ -187,10 +205,14 @@ mod tests {
             self.bound_reads.fetch_add(1, Relaxed);
             Some(self.bound.load(Relaxed)).filter(|bound| *bound > 0)
         }
+
+        fn note_step(&self) {
+            self.noted_steps.fetch_add(1, Relaxed);
+        }
     }
 
     #[test]
-    fn only_commit_wait_without_a_configured_bound_reads_the_kernel_bound() {
+    fn only_commit_wait_without_a_configured_bound_asks_the_daemon() {
         for (mode, configured, reads) in [
             (ReadMode::ReadIndex, None, 0),
             (ReadMode::LeaderLease, None, 0),
@@ -223,6 +245,7 @@ mod tests {
         assert_eq!(fault_after(&clocks.monotonic, HOLD_DOWN), None);
         assert_eq!(fault_after(&clocks.suspended, HOLD_DOWN), Some(Fallback::Suspended));
         assert_eq!(fault_after(&clocks.monotonic, HOLD_DOWN), None);
+        assert_eq!(clocks.noted_steps.load(Relaxed), 2);
         clocks.monotonic.fetch_add(VERDICT_LIFETIME, Relaxed);
         assert_eq!(clock.interval(), None);
     }

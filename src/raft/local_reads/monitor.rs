@@ -9,7 +9,7 @@ use tracing::{info, warn};
 
 use super::{
     LocalReads, SECOND,
-    clock::Fallback,
+    clock::{Fallback, check_bound},
     cross_check::{CrossCheck, Probe},
     lock,
 };
@@ -26,6 +26,9 @@ use base::{
 use store::membership::Members;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time for the time daemon to answer a request.
+const DAEMON_TIME: Duration = Duration::from_millis(200);
 
 /// Time after a start for the first confirmation, during which its absence is not logged.
 const SETTLING: Duration = Duration::from_secs(3);
@@ -77,6 +80,15 @@ impl Raft {
     }
 
     /// Answers another member's clock probe.
+    pub fn answer_clock_probe(&self, probe: ClockProbe) -> ClockReading {
+        let reading = self.clock_reading();
+        match probe.with_bound {
+            true => ClockReading { error_us: self.0.reads.clock.error_bound(), ..reading },
+            false => reading,
+        }
+    }
+
+    /// Returns the time, with an error bound if the mode or a flag provides one.
     pub fn clock_reading(&self) -> ClockReading {
         let mode = *self.0.reads.mode.borrow();
         self.0.reads.clock.sample(mode)
@@ -88,6 +100,33 @@ impl Raft {
         let clock_error_us = self.clock_reading().error_us;
         let fallback = self.0.reads.fallback(mode).map(|reason| reason.to_string());
         ReadModeStatus { mode: mode.into(), fallback: fallback.unwrap_or_default(), clock_error_us }
+    }
+
+    /// Replaces the bound and the fallback in `status` by those that `member` would have with
+    /// commit wait. Returns `None` if it does not respond.
+    pub async fn check_clock(
+        &self,
+        member: MemberId,
+        status: ReadModeStatus,
+    ) -> Option<ReadModeStatus> {
+        let mut clock_error_us = self.error_bound_of(member).await?;
+        if clock_error_us.is_none() {
+            tokio::time::sleep(DAEMON_TIME).await;
+            clock_error_us = self.error_bound_of(member).await?;
+        }
+        let fallback = check_bound(clock_error_us).err().map(|reason| reason.to_string());
+        Some(ReadModeStatus { fallback: fallback.unwrap_or_default(), clock_error_us, ..status })
+    }
+
+    async fn error_bound_of(&self, member: MemberId) -> Option<Option<Micros>> {
+        let probe = ClockProbe { with_bound: true };
+        if member == self.id() {
+            return Some(self.answer_clock_probe(probe).error_us);
+        }
+        match self.ask(member, Request::ClockProbe(probe)).await? {
+            Reply::ClockProbe(reading) => Some(reading.error_us),
+            _ => None,
+        }
     }
 
     /// Runs until Raft stops. Probes overlap, so a silent voter delays no verdict.
@@ -127,7 +166,7 @@ impl Raft {
 
     async fn probe_clock(&self, voter: MemberId) -> Option<(MemberId, Probe)> {
         let sent = self.clock_reading();
-        let reply = self.ask(voter, Request::ClockProbe(ClockProbe {})).await?;
+        let reply = self.ask(voter, Request::ClockProbe(ClockProbe::default())).await?;
         let Reply::ClockProbe(remote) = reply else { return None };
         Some((voter, Probe { sent, remote, received: self.clock_reading() }))
     }

@@ -121,7 +121,7 @@ impl Dialer {
         let reply = reply.await.map_err(failed)?;
         let with_url = |refusal| HandshakeError { refusal, url: url.clone() };
         reply.result.map_err(|refusal| {
-            self.filter.on_refused(self.target, &refusal);
+            self.filter.on_refused(self.target, reply.incarnation, &refusal);
             PeerError::Refused(with_url(refusal))
         })?;
         let admitted = self.filter.admit(self.target, reply.incarnation);

@@ -27,8 +27,9 @@ pub trait PeerFilter: Send + Sync {
         false
     }
 
-    /// Reports that `peer` rejected this member. Called on every dial, about once per second.
-    fn on_refused(&self, peer: MemberId, refusal: &Refusal);
+    /// Reports that `peer`, which has this `incarnation`, rejected this member. Called on every
+    /// dial, about once per second.
+    fn on_refused(&self, peer: MemberId, incarnation: u64, refusal: &Refusal);
 }
 
 /// The requests of one append stream, in order.
@@ -96,5 +97,10 @@ pub trait Handler: Send + Sync + 'static {
     /// Returns the cluster's ids from before forced recoveries.
     fn former_ids(&self) -> Vec<ClusterId> {
         Vec::new()
+    }
+
+    /// Returns the ID of the cluster's history, if a forced start has begun it.
+    fn forced_history(&self) -> Option<u64> {
+        None
     }
 }

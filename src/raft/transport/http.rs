@@ -32,6 +32,8 @@ const CLUSTER_HEADER: &str = "X-Etcd-Cluster-ID";
 const FORMER_HEADER: &str = "X-Orrery-Former-Cluster-IDs";
 /// Members that have started at least once. Client URLs also indicate this, but a witness has none.
 const STARTED_HEADER: &str = "X-Orrery-Started-Members";
+/// The ID of the cluster's history. Omitted unless a forced start has begun it.
+const FORCED_HEADER: &str = "X-Orrery-Forced-History";
 
 /// A cluster's identity and members, as reported by one member.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,6 +44,9 @@ pub struct ClusterInfo {
     pub members: Vec<Member>,
     /// Members that have started at least once.
     pub started: Vec<MemberId>,
+    /// The ID of the cluster's history, if a forced start has begun it. `--force-new-cluster` keeps
+    /// the cluster ID, so only this shows that members with another history were excluded.
+    pub forced_history: Option<u64>,
 }
 
 /// The JSON form of a member, with etcd's field names.
@@ -95,11 +100,13 @@ pub(super) async fn serve(
         list_header(FORMER_HEADER, handler.former_ids().iter().map(ToString::to_string));
     let started =
         list_header(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
+    let forced =
+        list_header(FORCED_HEADER, handler.forced_history().iter().map(|id| format!("{id:x}")));
     let resp = match join::parse_request(&head).and_then(|req| handler.join(req)) {
         Some(reply) => ("200 OK", join::encode_response(&reply.await)),
         None => route(&head, |path| render(path, cluster, handler)),
     };
-    respond(stream, cluster, &(former_ids + &started), resp).await
+    respond(stream, cluster, &(former_ids + &started + &forced), resp).await
 }
 
 /// Writes a response and closes the connection. `headers` consists of complete lines.
@@ -249,6 +256,7 @@ fn parse(response: &[u8]) -> Result<ClusterInfo, String> {
         former_ids: former_ids.into_iter().map(ClusterId).collect(),
         members,
         started: started.into_iter().map(MemberId).collect(),
+        forced_history: ids(FORCED_HEADER).ok_or("bad history id")?.pop(),
     })
 }
 
@@ -310,6 +318,7 @@ mod tests {
                 former_ids: former_ids.iter().copied().map(ClusterId).collect(),
                 members: Vec::new(),
                 started: started.iter().copied().map(MemberId).collect(),
+                forced_history: None,
             };
             assert_eq!(parse(response.as_bytes()), Ok(expected));
         };

@@ -76,7 +76,7 @@ impl PeerFilter for TestFilter {
         }
     }
 
-    fn on_refused(&self, by: MemberId, refusal: &Refusal) {
+    fn on_refused(&self, by: MemberId, _: u64, refusal: &Refusal) {
         self.refusals.lock().unwrap().push((by, refusal.clone()));
     }
 }

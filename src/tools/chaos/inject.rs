@@ -1,9 +1,6 @@
 //! Injects and reverts faults.
 
-use std::{
-    io::Write,
-    time::{Duration, Instant, SystemTime},
-};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
@@ -319,6 +316,5 @@ fn start_missing(output: &ClusterDir, selected: impl Fn(&str) -> bool) -> Result
 }
 
 pub(super) fn print_line(text: &str) {
-    // Ignore errors: stdout may be closed.
-    let _ = writeln!(std::io::stdout(), "{text}");
+    base::tool::print(&format!("{text}\n"));
 }

@@ -23,8 +23,26 @@ const RECORDED: &str = "orrery/settings";
 pub(super) struct Installed {
     pub(super) secrets: Secrets,
     pub(super) stateful_set: Option<Value>,
-    /// The list of all claims.
-    pub(super) claims: Value,
+    pub(super) claims: Vec<Claim>,
+}
+
+/// A claim that is named as the chart's StatefulSets name theirs.
+pub(super) struct Claim {
+    /// The name of the StatefulSet.
+    owner: String,
+    /// Whether it has the labels of this release.
+    is_of_release: bool,
+}
+
+impl Claim {
+    /// Returns `None` for a claim with another kind of name.
+    pub(super) fn of(claim: &Value, plan: &Plan) -> Option<Claim> {
+        let metadata = &claim["metadata"];
+        let (owner, ordinal) = text(&metadata["name"]).strip_prefix("data-")?.rsplit_once('-')?;
+        let mut labels = plan.labels.as_object().into_iter().flatten();
+        let is_of_release = labels.all(|(name, value)| metadata["labels"][name] == *value);
+        ordinal.parse::<u32>().is_ok().then(|| Claim { owner: owner.to_owned(), is_of_release })
+    }
 }
 
 impl Installed {
@@ -39,7 +57,7 @@ impl Installed {
             secrets.extend(secret.map(|secret| (name.clone(), Secret(secret))));
         }
         let stateful_set = api.get(&format!("statefulsets/{name}")).await?;
-        let claims = api.get("persistentvolumeclaims").await?.context("cannot list the claims")?;
+        let claims = api.list("persistentvolumeclaims", |claim| Claim::of(claim, plan)).await?;
         Ok(Installed { secrets, stateful_set, claims })
     }
 
@@ -109,12 +127,8 @@ impl Installed {
 
     /// Checks a new StatefulSet against the claims that chart 0.2.0 may have left.
     fn check_unrecorded(&self, plan: &Plan, new: &Settings) -> Vec<String> {
-        let is_of_release = |claim: &&Value| {
-            let mut labels = plan.labels.as_object().into_iter().flatten();
-            labels.all(|(name, value)| claim["metadata"]["labels"][name] == *value)
-        };
-        let claims = items(&self.claims["items"]).iter().filter(is_of_release);
-        let owners = Vec::from_iter(claims.filter_map(owner));
+        let claims = self.claims.iter().filter(|claim| claim.is_of_release);
+        let owners = Vec::from_iter(claims.map(|claim| claim.owner.as_str()));
         if self.volumes(&new.name) == 0 {
             // A subchart shares its release with others.
             let old = owners.first().filter(|_| plan.pods.is_empty());
@@ -159,8 +173,7 @@ impl Installed {
 
     /// Counts the claims of the StatefulSet `name`.
     fn volumes(&self, name: &str) -> u64 {
-        items(&self.claims["items"]).iter().filter(|claim| owner(claim) == Some(name)).count()
-            as u64
+        self.claims.iter().filter(|claim| claim.owner == name).count() as u64
     }
 
     /// Asks the members whether they need no master key but the current one of `old`.
@@ -186,13 +199,6 @@ impl Installed {
         let status: Value = serde_json::from_slice(&output.stdout)?;
         Ok(source.is_some() || items(&status["members"]).iter().all(|m| m["state"] == "off"))
     }
-}
-
-/// Returns the name of the StatefulSet that uses a claim.
-fn owner(claim: &Value) -> Option<&str> {
-    let (name, ordinal) =
-        text(&claim["metadata"]["name"]).strip_prefix("data-")?.rsplit_once('-')?;
-    ordinal.parse::<u32>().is_ok().then_some(name)
 }
 
 /// Returns whether a member serves with the StatefulSet's current template.

@@ -32,7 +32,7 @@ pub(super) async fn check(
         false => Err(failed(format!(
             "the cluster still has {}; first run `orrery members set {}`",
             dropped.join(", "),
-            names.join(",")
+            base::types::shell::quote(names.join(","))
         ))),
     }
 }

@@ -3,7 +3,7 @@
 //! It creates Secrets outside the manifest, so that no rendering can replace them. It reads and
 //! checks everything before its first change.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use serde_json::{Value, json};
 
 use super::{
@@ -29,18 +29,10 @@ pub(super) async fn run(api: &Api, plan: &Plan) -> Result<String> {
     let mut writes = missing_secrets(plan, secrets)?;
     writes.push((plan.record.clone(), installed.record(plan, &new)?));
 
-    for (name, Secret(mut secret)) in writes {
-        if let Some(Secret(old)) = secrets.get(&name) {
-            let metadata = json!({ "resourceVersion": old["metadata"]["resourceVersion"] });
-            let patch = json!({ "metadata": metadata, "data": secret["data"] });
-            ensure!(api.patch(&format!("secrets/{name}"), &patch).await?, "{name} was deleted");
-            eprintln!("Updated the Secret {name}.");
-        } else {
-            secret["metadata"] =
-                json!({ "name": name, "labels": plan.labels, "annotations": keep() });
-            ensure!(api.create("secrets", &secret).await?, "{name} was created by someone else");
-            eprintln!("Created the Secret {name}.");
-        }
+    for (name, mut secret) in writes {
+        secret.0["metadata"] =
+            json!({ "name": name, "labels": plan.labels, "annotations": keep() });
+        write_secret(api, &name, secrets.get(&name), &secret).await?;
     }
     for (name, _) in secrets.iter().filter(|(_, secret)| was_rendered(secret)) {
         let mut annotations = keep();
@@ -55,6 +47,39 @@ pub(super) async fn run(api: &Api, plan: &Plan) -> Result<String> {
             .await?;
     }
     Ok("The release can be applied.\n".to_owned())
+}
+
+/// Creates the Secret `new`, or sets its entries in `old`.
+///
+/// # Errors
+/// Fails unless the Secret has these entries afterwards.
+pub(super) async fn write_secret(
+    api: &Api,
+    name: &str,
+    old: Option<&Secret>,
+    Secret(new): &Secret,
+) -> Result<()> {
+    let path = format!("secrets/{name}");
+    let (result, done, conflict) = match old {
+        Some(Secret(old)) => {
+            let metadata = json!({ "resourceVersion": old["metadata"]["resourceVersion"] });
+            let patch = json!({ "metadata": metadata, "data": new["data"] });
+            (api.patch(&path, &patch).await, "Updated", "was deleted")
+        }
+        None => (api.create("secrets", new).await, "Created", "was created by someone else"),
+    };
+    // An attempt whose response was lost may have succeeded.
+    let has_entries = |stored: Value| {
+        let mut entries = new["data"].as_object().into_iter().flatten();
+        entries.all(|(key, value)| stored["data"][key] == *value)
+    };
+    if !matches!(result, Ok(true)) && !api.get(&path).await.ok().flatten().is_some_and(has_entries)
+    {
+        result?;
+        bail!("{name} {conflict}");
+    }
+    eprintln!("{done} the Secret {name}.");
+    Ok(())
 }
 
 /// Copies the keys of chart 0.2.0. If this upgrade fails, an automatic rollback overwrites them

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{
     api::{Secret, Secrets},
     check::{Change, claim_template, kept_secrets},
-    installed::Installed,
+    installed::{Claim, Installed},
     plan::{Ca, Leaf, Plan},
     settings::Settings,
     setup::{missing_secrets, reject},
@@ -134,7 +134,8 @@ fn compares_claim_sizes_by_value() {
 /// Returns a namespace with three claims of the StatefulSet `name`.
 fn with_claims(name: &str, release: &str) -> Installed {
     let claim = |i| json!({ "metadata": { "name": format!("data-{name}-{i}"), "labels": { "of": release } } });
-    let claims = json!({ "items": Value::from_iter((0..3).map(claim)) });
+    let plan = Plan { labels: json!({ "of": "this" }), ..Plan::default() };
+    let claims = (0..3).filter_map(|i| Claim::of(&claim(i), &plan)).collect();
     Installed { secrets: Secrets::new(), stateful_set: None, claims }
 }
 

@@ -10,10 +10,7 @@ use base::{tls::CertPair, tool::client::Connection};
 ///
 /// # Errors
 /// Fails if `dir` holds no cluster.
-pub(crate) fn use_local_cluster(
-    connection: &mut Connection,
-    dir: Option<&Path>,
-) -> anyhow::Result<()> {
+pub fn use_local_cluster(connection: &mut Connection, dir: Option<&Path>) -> anyhow::Result<()> {
     let use_local = dir.is_some() || !connection.has_target();
     if use_local && let Some((output, state)) = find(dir)? {
         let urls: Vec<String> = state.serving().into_iter().map(|i| state.client_url(i)).collect();

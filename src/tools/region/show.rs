@@ -289,7 +289,8 @@ fn rules(policy: &Account) -> RulesJson<'_> {
     }
 }
 
-fn write_region(policy: &Account) -> &str {
+/// Returns the first region that is online.
+pub(super) fn write_region(policy: &Account) -> &str {
     let online = policy.locations.iter().find(|location| !location.offline);
     online.map_or(NONE, |location| &location.location_name)
 }

@@ -146,3 +146,26 @@ fn adds_region_last_and_removes_any() {
     let none = error(edit(Request::Add("japan".into()), None));
     assert_eq!(none, "there is no region policy yet; create one with `orrery region configure`");
 }
+
+#[test]
+fn leader_is_in_place_only_if_it_responds_from_the_right_region() {
+    let violation = |placement: Placement, region: &str, leader_answered| {
+        let leader_region = region.to_owned();
+        let shown = base::proto::region::RegionsShowResponse {
+            leader: 1,
+            leader_region,
+            leader_answered,
+            ..Default::default()
+        };
+        placement.violation(&shown, "east").unwrap_or_default()
+    };
+    let outside = || Placement::Outside("west".to_owned());
+    assert_eq!(violation(Placement::InWriteRegion, "east", true), "");
+    assert_eq!(violation(Placement::InWriteRegion, "east", false), "no leader responds");
+    assert_eq!(
+        violation(Placement::InWriteRegion, "west", true),
+        "the leader is in west, not in east"
+    );
+    assert_eq!(violation(outside(), "north", true), "");
+    assert_eq!(violation(outside(), "west", true), "the leader is still in west");
+}

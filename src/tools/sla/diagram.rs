@@ -37,14 +37,18 @@ const CHAR: f64 = 6.6;
 /// Windows per row.
 const WINDOWS: f64 = 170.0;
 
-/// With more faults than this, none is labeled.
-const LABELS_MAX: usize = 6;
+/// With more faults than this, none is numbered.
+pub(super) const LABELS_MAX: usize = 8;
 
 /// Latency above which a request is drawn as slow.
 const LATE: u64 = NANOS;
 
 /// Rows drawn for each region, if the run has such requests.
-const ROWS: [(Op, &str); 2] = [(Op::Write, "writes"), (Op::Read(Level::Prefix), "reads")];
+const ROWS: [(Op, &str); 3] = [
+    (Op::Write, "writes"),
+    (Op::Read(Level::Strong), "strong"),
+    (Op::Read(Level::Prefix), "prefix"),
+];
 
 /// Target screen width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,9 +106,8 @@ pub(crate) fn svg(runs: &[(&History, &Summary)], width: Width) -> String {
     let layout = width.layout(end);
     let bottom = TOP + runs.iter().map(|(history, _)| layout.height(history)).sum::<f64>();
     let mut body = String::new();
-    if let Some((history, _)) = runs.first() {
-        faults(&mut body, &history.run.faults, &layout, bottom);
-    }
+    let faults = runs.first().map(|(history, _)| &history.run.faults[..]).unwrap_or_default();
+    shade(&mut body, faults, &layout, bottom);
     let mut top = TOP;
     for (history, summary) in runs {
         heading(&mut body, summary, &layout, top);
@@ -115,7 +118,8 @@ pub(crate) fn svg(runs: &[(&History, &Summary)], width: Width) -> String {
         top += layout.height(history);
     }
     axis(&mut body, &layout, bottom);
-    let height = legend(&mut body, &layout, bottom + AXIS + LINE) + MARGIN;
+    let baseline = legend(&mut body, &layout, bottom + AXIS + LINE);
+    let height = list_faults(&mut body, faults, &layout, baseline) + MARGIN;
     document(&title(runs), (layout.width, height), &body)
 }
 
@@ -137,7 +141,7 @@ fn rows(history: &History) -> impl Iterator<Item = &'static (Op, &'static str)> 
 }
 
 fn title(runs: &[(&History, &Summary)]) -> String {
-    let servers: Vec<&str> = runs.iter().map(|(history, _)| history.run.server.as_str()).collect();
+    let servers = Vec::from_iter(runs.iter().map(|(history, _)| history.run.label()));
     let faults = runs.first().map(|(history, _)| history.run.faults.as_slice()).unwrap_or_default();
     let events = match faults {
         [] => "no faults".to_owned(),
@@ -147,9 +151,9 @@ fn title(runs: &[(&History, &Summary)]) -> String {
     format!("Writes and reads from each region, {}; {events}", servers.join(" and "))
 }
 
-fn faults(svg: &mut String, faults: &[Fault], layout: &Layout, bottom: f64) {
-    let mut free = layout.left;
-    for fault in faults {
+/// Shades the period of each fault. A name would not fit above a short one, so they are numbered.
+fn shade(svg: &mut String, faults: &[Fault], layout: &Layout, bottom: f64) {
+    for (number, fault) in (1..).zip(faults) {
         let (from, to) = (layout.x(fault.from), layout.x(fault.until));
         let name = fault.name();
         let _ = writeln!(
@@ -161,18 +165,26 @@ fn faults(svg: &mut String, faults: &[Fault], layout: &Layout, bottom: f64) {
             bottom - TOP + 8.0,
             escape(&name),
         );
-        let (middle, half) = (f64::midpoint(from, to), name.chars().count() as f64 * CHAR / 2.0);
-        // Draw only labels that fit.
-        if faults.len() <= LABELS_MAX && middle - half >= free && middle + half <= layout.width {
+        if faults.len() <= LABELS_MAX {
             let _ = writeln!(
                 svg,
-                "<text class=\"strong\" x=\"{middle:.1}\" y=\"{}\" text-anchor=\"middle\">{}</text>",
+                "<text class=\"strong\" x=\"{:.1}\" y=\"{}\" text-anchor=\"middle\">{number}</text>",
+                f64::midpoint(from, to),
                 TOP - 14.0,
-                escape(&name)
             );
-            free = middle + half + CHAR;
         }
     }
+}
+
+/// Names the numbered faults below `baseline`, and returns the last baseline.
+fn list_faults(svg: &mut String, faults: &[Fault], layout: &Layout, mut baseline: f64) -> f64 {
+    let chars_max = ((layout.width - 2.0 * MARGIN) / CHAR) as usize;
+    for (number, fault) in (1..).zip(faults).filter(|_| faults.len() <= LABELS_MAX) {
+        baseline += LINE;
+        let label = escape(&shorten(&format!("{number}. {}", fault.name()), chars_max));
+        let _ = writeln!(svg, "<text x=\"{MARGIN}\" y=\"{baseline}\">{label}</text>");
+    }
+    baseline
 }
 
 fn heading(svg: &mut String, summary: &Summary, layout: &Layout, top: f64) {
@@ -181,7 +193,7 @@ fn heading(svg: &mut String, summary: &Summary, layout: &Layout, top: f64) {
     let longest = longest.map_or(String::new(), |longest| {
         format!("longest time without a write: {} · ", Unit::Latency.format(longest))
     });
-    let (server, lost) = (escape(&summary.run.server), grouped(summary.run.lost));
+    let (server, lost) = (escape(&summary.run.label()), grouped(summary.run.lost));
     let _ = writeln!(
         svg,
         "<text class=\"server\" x=\"{MARGIN}\" y=\"{}\">{server}</text><text class=\"soft\" \
@@ -314,7 +326,7 @@ fn legend(svg: &mut String, layout: &Layout, mut top: f64) -> f64 {
         );
         x += width + 18.0;
     }
-    let note = "reads: level prefix, which etcd calls serializable";
+    let note = "strong and prefix: linearizable and serializable reads";
     if x + note.len() as f64 * CHAR > layout.width - MARGIN {
         (x, top) = (MARGIN, top + LINE);
     }

@@ -36,7 +36,7 @@ pub(crate) fn html(
     plots::latencies(&mut body, history, other.map(|(history, _)| history));
     details(&mut body, history, summary);
     if let Some((history, summary)) = other {
-        let server = escape(&summary.run.server);
+        let server = escape(&summary.run.label());
         let _ = writeln!(body, "<details><summary>Details for {server}</summary>");
         details(&mut body, history, summary);
         body.push_str("</details>\n");
@@ -71,7 +71,7 @@ fn header(html: &mut String, summary: &Summary) {
     let _ = writeln!(
         html,
         "<p class=\"soft\">{} · {} requests in {} · {} per second of each kind from each region \
-         · {}</p>",
+         · {}{}</p>",
         escape(&start_time(run.began_unix_ms)),
         grouped(requests),
         Unit::Latency.format(run.seconds.round()),
@@ -81,7 +81,8 @@ fn header(html: &mut String, summary: &Summary) {
             0 => "no faults".to_owned(),
             1 => "1 fault".to_owned(),
             faults => format!("{faults} faults"),
-        }
+        },
+        run.read_mode_line().map(|line| format!(" · {}", escape(&line))).unwrap_or_default(),
     );
     let (class, verdict) = match summary.passed() {
         true => ("valid", "PASSED"),

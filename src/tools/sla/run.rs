@@ -2,7 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::probe::{Op, Probe};
+use super::{
+    probe::{Op, Probe},
+    read_mode::ReadModes,
+};
 
 /// The parameters, faults and final results of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -10,6 +13,8 @@ use super::probe::{Op, Probe};
 pub(crate) struct Run {
     /// Server name and version, such as "Orrery 0.1.0".
     pub(crate) server: String,
+    #[serde(default)]
+    pub(crate) read_modes: ReadModes,
     /// Start time by the local wall clock.
     pub(crate) began_unix_ms: u64,
     pub(crate) seconds: f64,
@@ -60,6 +65,21 @@ impl Run {
     /// Returns whether the cluster was given by its endpoints, so that its faults are unknown.
     pub(crate) fn is_remote(&self) -> bool {
         self.round_trips_ms.is_empty()
+    }
+
+    /// Names the server and its read mode, which tell the runs of a comparison apart.
+    pub(crate) fn label(&self) -> String {
+        match self.read_modes.names.join(" and ") {
+            modes if modes.is_empty() => self.server.clone(),
+            modes => format!("{}, {modes}", self.server),
+        }
+    }
+
+    /// Returns a line about the read mode, unless the server is one that has none.
+    pub(crate) fn read_mode_line(&self) -> Option<String> {
+        self.server
+            .starts_with("Orrery")
+            .then(|| format!("read mode: {}", self.read_modes.describe()))
     }
 
     /// Says which regions the aggregate rows cover.
@@ -150,6 +170,7 @@ mod tests {
         };
         let run = Run {
             server: "orrery".to_owned(),
+            read_modes: ReadModes::default(),
             began_unix_ms: 1,
             seconds: 3.0,
             regions: vec![region("eastus", Some(0)), region("westeurope", None)],

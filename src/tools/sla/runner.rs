@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::ensure;
+use futures::future::join;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
@@ -19,6 +20,7 @@ use super::{
     keys::Keys,
     member::Member,
     prober::{self, Endpoints, Plan, Prober},
+    read_mode::ReadModes,
     run::{History, Region, Run},
     terminal,
 };
@@ -66,6 +68,9 @@ pub(super) async fn measure(
     plan: Plan,
     keys: &Arc<Keys>,
 ) -> anyhow::Result<History> {
+    let members: Vec<Member> = pools.iter().flat_map(|pool| pool.members()).cloned().collect();
+    let mut read_modes = ReadModes::default();
+    read_modes.sample(&members).await;
     let results = Arc::new(Mutex::new(Vec::new()));
     let start = Instant::now();
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -101,15 +106,16 @@ pub(super) async fn measure(
     let seconds = elapsed.as_secs_f64();
     let mut probes = std::mem::take(&mut *results.lock().unwrap_or_else(PoisonError::into_inner));
     probes.sort_by_key(|probe| probe.due);
-    let members: Vec<Member> = pools.iter().flat_map(|pool| pool.members()).cloned().collect();
+    let final_read = prober::read_all(&members, keys, FINAL_READ_TIMEOUT);
     let last = tokio::select! {
-        last = prober::read_all(&members, keys, FINAL_READ_TIMEOUT) => last,
+        (last, ()) = join(final_read, read_modes.sample(&members)) => last,
         () = interrupted() => vec![None; keys.count()],
         never = explain_wait() => match never {},
     };
     let lost_at = Registers::new(&probes, keys.count()).lost(&last);
     let run = Run {
         server: String::new(),
+        read_modes,
         began_unix_ms: unix.as_millis() as u64,
         seconds,
         round_trips_ms: Vec::new(),

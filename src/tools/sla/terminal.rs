@@ -94,6 +94,9 @@ pub(super) fn table(summary: &Summary) -> String {
     if !summary.gaps.is_empty() {
         let _ = writeln!(text, "\n{}", gaps(summary));
     }
+    if let Some(line) = summary.run.read_mode_line() {
+        let _ = writeln!(text, "{}", escape(&line));
+    }
     for level in &summary.consistency {
         let (name, reads, violations) = (level.level.name(), level.reads, level.violations);
         let _ = writeln!(text, "{name}: {violations} of {reads} reads violated the level");

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use orrery_plot::markup::{escape, grouped, shorten};
 
 use super::{
-    diagram::document,
+    diagram::{LABELS_MAX, document},
     probe::{Op, Probe},
     run::History,
     stats::{NANOS, Tally, nearest_rank},
@@ -29,9 +29,6 @@ const AXIS: (f64, f64) = (0.0005, 5.0);
 const TICKS: [(f64, &str); 4] = [(0.001, "1 ms"), (0.01, "10 ms"), (0.1, "100 ms"), (1.0, "1 s")];
 
 const WINDOWS_MAX: f64 = 200.0;
-
-/// With more faults, none is numbered.
-const LABELS_MAX: usize = 8;
 
 /// The plotted requests and their CSS classes.
 const SERIES: [(Op, &str); 2] = [(Op::Write, "write"), (Op::Read(Level::Strong), "read")];
@@ -70,7 +67,7 @@ impl Column<'_> {
         let bottom = row_top(run.regions.len()) - (ROW - PLOT - BAR);
         let tally = Tally::new(self.history.probes.iter().filter(|probe| is_plotted(probe)));
         let failed = format!("{} of {} failed", grouped(tally.failed), grouped(tally.total()));
-        text(svg, (self.left, 24.0), "server", "start", &shorten(&run.server, 28));
+        text(svg, (self.left, 24.0), "server", "start", &shorten(&run.label(), 28));
         text(svg, (right, 24.0), "soft", "end", &failed);
         for (number, fault) in (1..).zip(&run.faults) {
             let (from, until) = (self.x(fault.from), self.x(fault.until));

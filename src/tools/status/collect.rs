@@ -12,7 +12,7 @@ use tonic::{Code, transport::Channel};
 use super::{Target, etcd};
 use base::proto::{EtcdError, diagnosis::FailureCause};
 use base::{
-    health::{EndpointFailure, Observation},
+    health::{EndpointFailure, Observation, UNCONFIRMED_ACCESS},
     proto::{
         diagnosis::{
             Depth, DiagnoseRequest, DiagnoseResponse, MemberReport,
@@ -102,7 +102,8 @@ impl<'a> Collector<'a> {
         if !self.urls.contains(&endpoint.url) {
             self.urls.push(endpoint.url.clone());
             let (connection, url) = (self.connection, endpoint.url.clone());
-            self.push(endpoint, async move { brief(connection, &url).await });
+            let deadline = self.deadline;
+            self.push(endpoint, async move { brief(connection, &url, deadline).await });
         }
     }
 
@@ -136,7 +137,10 @@ impl<'a> Collector<'a> {
                 if quotas.len() + migrations.len()
                     > observation.quotas.len() + observation.migrations.len()
                 {
-                    (observation.quotas, observation.migrations) = (quotas, migrations);
+                    observation.quotas = quotas;
+                    // What goes into a support bundle must not depend on the member's release.
+                    observation.migrations =
+                        migrations.iter().map(|it| it.without_keys()).collect();
                 }
                 return Ok(());
             }
@@ -211,7 +215,7 @@ fn is_same_member(report: &MemberReport, (cluster, member): (u64, u64)) -> bool 
         && (report.cluster_id == cluster || report.former_cluster_ids.contains(&cluster))
 }
 
-async fn brief(connection: &Connection, url: &str) -> Reply {
+async fn brief(connection: &Connection, url: &str, deadline: Instant) -> Reply {
     let attempt = async {
         let channel = connection.dial(url).await?;
         match diagnose(connection, channel.clone(), Depth::Local).await {
@@ -220,14 +224,19 @@ async fn brief(connection: &Connection, url: &str) -> Reply {
                     response.reports.into_iter().next().ok_or_else(|| failed("empty response"))?;
                 Ok(Reply::Brief(Box::new(report), Some(channel)))
             }
-            // etcd, an earlier release, or a user who is not root.
-            Err(status) if is_declined(&status) => {
-                let report = Box::new(etcd::report(connection, url, channel).await?);
-                Ok(if EtcdError::of(&status).is_some_and(EtcdError::is_denial) {
-                    Reply::Denied(report)
-                } else {
-                    Reply::Brief(report, None)
+            // A user who is not root. Without a quorum, the member does not serve etcd's API.
+            Err(status) if EtcdError::of(&status).is_some_and(EtcdError::is_denial) => {
+                Ok(match timeout_at(deadline, etcd::report(connection, url, channel)).await {
+                    Ok(Ok(report)) => Reply::Denied(Box::new(report)),
+                    Ok(Err(_)) | Err(_) => Reply::Failed(rpc_failure(status)),
                 })
+            }
+            Err(status) if status.message() == UNCONFIRMED_ACCESS => {
+                Ok(Reply::Waiting(UNCONFIRMED_ACCESS.to_owned()))
+            }
+            // etcd, or an earlier release.
+            Err(status) if is_declined(&status) => {
+                Ok(Reply::Brief(Box::new(etcd::report(connection, url, channel).await?), None))
             }
             Err(status) => Err(rpc_failure(status)),
         }

@@ -19,7 +19,8 @@ const ROWS_MAX: usize = 7;
 
 /// Renders the screen. With `all`, nothing is left out.
 pub(crate) fn render(health: &Assessment, all: bool) -> String {
-    let mut lines = vec![format!("{}. {}", health.heading(), health.tolerance_sentence())];
+    let tolerance = health.tolerance_sentence().map(|text| format!(" {text}")).unwrap_or_default();
+    let mut lines = vec![format!("{}.{tolerance}", health.heading())];
     lines.extend(wrap(&summary(health), "", ""));
     lines.extend(members(&health.members, all));
     lines.extend(backup(health).iter().flat_map(|text| wrap(text, "", "  ")));
@@ -39,6 +40,7 @@ fn summary(health: &Assessment) -> String {
     let parts = [
         health.cluster_id.as_ref().map(|id| format!("Cluster {id}, revision {}", health.revision)),
         health.write_region.as_ref().map(|region| format!("write region {region}")),
+        health.read_mode.map(|mode| format!("read mode {mode}")),
         (!health.wanted.is_empty()).then(|| format!("wanted members {}", health.wanted.join(","))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")

@@ -5,6 +5,7 @@ use std::{
     ffi::OsString,
     fs::{self, DirBuilder},
     os::unix::fs::{DirBuilderExt, MetadataExt},
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
 };
@@ -34,8 +35,8 @@ struct Service {
     proxy: Option<String>,
     /// Published on 127.0.0.1 under the same port numbers.
     ports: Vec<u16>,
-    /// The only directory mounted writable.
-    writable_dir: String,
+    /// The only directories mounted writable.
+    writable_dirs: Vec<PathBuf>,
 }
 
 /// Checks that Docker and Compose are available.
@@ -167,7 +168,7 @@ fn services(output: &ClusterDir, state: &State) -> Vec<Service> {
         arguments: launch::arguments(output, state, NETWORK),
         proxy: None,
         ports: proxies.chain(state.ports.relays.iter().map(|relay| relay.port)).collect(),
-        writable_dir: output.dir().display().to_string(),
+        writable_dirs: vec![output.dir().to_owned()],
     };
     let members = state.plan.members.iter().zip(&state.ports.members);
     let members = members.map(|(member, ports)| Service {
@@ -175,7 +176,9 @@ fn services(output: &ClusterDir, state: &State) -> Vec<Service> {
         arguments: launch::arguments(output, state, &member.name),
         proxy: launch::proxy(state, &member.name),
         ports: vec![ports.client],
-        writable_dir: output.path(cluster_dir::DATA).join(&member.name).display().to_string(),
+        writable_dirs: std::iter::once(output.path(cluster_dir::DATA).join(&member.name))
+            .chain(state.backs_up(member).then(|| output.path(cluster_dir::BACKUP)))
+            .collect(),
     });
     std::iter::once(network).chain(members).collect()
 }
@@ -194,7 +197,7 @@ fn compose_file(output: &ClusterDir, state: &State) -> anyhow::Result<String> {
 
 impl Service {
     fn to_yaml(&self, dir: &str, deployment: &str, owner: &str) -> String {
-        let Service { name, arguments, proxy, ports, writable_dir } = self;
+        let Service { name, arguments, proxy, ports, writable_dirs } = self;
         let arguments = arguments.iter().map(|argument| argument.to_string_lossy().into_owned());
         let mut text = format!("  {name}:\n");
         let mut line = |line: String| text.push_str(&format!("    {line}\n"));
@@ -217,10 +220,12 @@ impl Service {
             let path = quote(path);
             format!("  - {{type: bind, source: {path}, target: {path}{options}}}")
         };
-        if writable_dir != dir {
+        if !writable_dirs.iter().any(|writable| writable == Path::new(dir)) {
             line(bind(dir, ", read_only: true"));
         }
-        line(bind(writable_dir, ""));
+        for writable in writable_dirs {
+            line(bind(&writable.to_string_lossy(), ""));
+        }
         line("stop_grace_period: 30s".to_owned());
         text
     }

@@ -122,26 +122,9 @@ fn endpoints(state: &State) -> Endpoints<'_> {
 /// aks-engine articles omit, because etcdctl rejects an environment variable combined with its
 /// flag.
 fn environment(output: &ClusterDir) -> String {
-    let ca = output.path("ca.crt").display().to_string();
     format!(
         "# Environment for etcdctl; also pass --cert, --key and --endpoints.\nexport \
          ETCDCTL_CACERT={}\n",
-        shell_quote(&ca)
+        base::types::shell::quote(output.path("ca.crt"))
     )
-}
-
-/// Quotes `text` as a single shell word.
-fn shell_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "'\\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quotes_paths_for_shell() {
-        assert_eq!(shell_quote("/a b/c"), "'/a b/c'");
-        assert_eq!(shell_quote("it's"), r"'it'\''s'");
-    }
 }

@@ -281,7 +281,11 @@ pub(super) fn next_step(dir: &Path, state: &State) -> String {
     let first = state.kubernetes.as_ref().and_then(|plane| Some((plane, plane.masters.first()?)));
     let Some((plane, master)) = first else { return String::new() };
     let (file, kubectl) = (dir.join(files::kubeconfig(&master.region)), plane.programs.kubectl());
-    format!("KUBECONFIG={} {} get nodes\n  ", file.display(), kubectl.display())
+    format!(
+        "KUBECONFIG={} {} get nodes\n  ",
+        base::types::shell::quote(file),
+        base::types::shell::quote(kubectl)
+    )
 }
 
 #[cfg(test)]

@@ -224,7 +224,13 @@ fn member_arguments(output: &ClusterDir, state: &State, i: usize) -> Vec<OsStrin
     let key = state
         .is_encrypted
         .then(|| ("--encryption-key-file", output.path(cluster_dir::MASTER_KEY).into()));
-    let common = flags.into_iter().chain(key).map(|(flag, value)| {
+    let backup_url = reqwest::Url::from_file_path(output.path(cluster_dir::BACKUP));
+    let backup = [
+        ("--backup-to", backup_url.expect("the directory is absolute").as_str().into()),
+        ("--backup-key-file", output.path(cluster_dir::BACKUP_KEY).into()),
+    ];
+    let backup = backup.into_iter().filter(|_| state.backs_up(member));
+    let common = flags.into_iter().chain(key).chain(backup).map(|(flag, value)| {
         let mut argument = OsString::from(flag);
         argument.push("=");
         argument.push(value);

@@ -298,10 +298,5 @@ async fn leave(output: &ClusterDir, state: &State, name: &str) -> anyhow::Result
 /// Removes a file or a directory tree, if it exists.
 fn remove_all(path: &Path) -> anyhow::Result<()> {
     let result = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    match result {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).with_context(|| path.display().to_string())
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
+    base::fs::ignore_not_found(result).with_context(|| path.display().to_string())
 }

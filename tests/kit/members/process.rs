@@ -1,14 +1,17 @@
 //! The process of one member of a test cluster.
 
-use std::{fs, path::PathBuf, process::Child, thread::sleep, time::Instant};
+use std::{fs, path::PathBuf, process::Child};
 
 use nix::{
     sys::signal::{self, Signal},
     unistd::Pid,
 };
 
-use super::{POLL, READY, STOP_TIMEOUT};
-use crate::port::Port;
+use super::READY;
+use crate::{
+    port::Port,
+    wait::{expect, until_blocking},
+};
 
 pub(super) struct Member {
     pub(super) client_port: Port,
@@ -26,9 +29,17 @@ pub(super) struct Member {
 
 impl Member {
     pub(super) fn is_ready(&self) -> bool {
-        let log = fs::read(&self.log).unwrap_or_default();
-        let current = log.get(self.log_offset..).unwrap_or_default();
-        current.windows(READY.len()).any(|window| window == READY.as_bytes())
+        self.log_from(self.log_offset).contains(READY)
+    }
+
+    /// Returns what the log has so far from the byte `offset` on.
+    pub(super) fn log_from(&self, offset: usize) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap()[offset..]).into_owned()
+    }
+
+    /// Returns the size of the log in bytes.
+    pub(super) fn log_length(&self) -> usize {
+        self.log.metadata().unwrap().len().try_into().unwrap()
     }
 
     pub(super) fn pid(&self) -> Option<u32> {
@@ -51,15 +62,12 @@ impl Member {
         }
     }
 
-    /// Sends SIGTERM to a running process, and blocks until it exits or the shutdown times out.
+    /// Sends SIGTERM to a running process, and blocks until it exits.
     pub(super) fn terminate(&mut self) {
         if !self.has_exited() {
             self.signal(Signal::SIGTERM);
         }
-        let start = Instant::now();
-        while !self.has_exited() && start.elapsed() < STOP_TIMEOUT {
-            sleep(POLL);
-        }
+        until_blocking("a member to exit", || expect(self.has_exited(), "it is running"));
     }
 
     fn has_exited(&mut self) -> bool {

@@ -349,7 +349,7 @@ func panics(name, log string) []string {
 	}
 	var found []string
 	for line := range strings.Lines(string(text)) {
-		if strings.HasPrefix(line, "panic:") || strings.Contains(line, "panicked at") ||
+		if strings.HasPrefix(line, "panic:") || strings.Contains(line, `"msg":"panic`) ||
 			strings.Contains(line, "Observed a panic") ||
 			strings.Contains(line, "Cache consistency check failed") {
 			found = append(found, name+": "+strings.TrimSpace(line))

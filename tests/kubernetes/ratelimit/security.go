@@ -115,7 +115,7 @@ func (c featureCost) measure(ctx context.Context, with, without *store, measured
 func lockTables(ctx context.Context, l *loaded) error {
 	for _, m := range l.Members {
 		// The pattern is valid.
-		tables, _ := filepath.Glob(filepath.Join(m.Argument("--data-dir"), "state/state-*/*.sst"))
+		tables, _ := filepath.Glob(filepath.Join(m.Argument("--data-dir"), "member/state/state-*/*.sst"))
 		for _, table := range tables {
 			if err := lockFile(ctx, table); err != nil && !errors.Is(err, os.ErrNotExist) {
 				return fmt.Errorf("cannot lock %s in memory, which needs root or `ulimit -l unlimited`: %w", table, err)

@@ -43,7 +43,7 @@ func main() {
 	var long soakPlan
 	long.register()
 	binaries := flag.String("binaries", "", "`directory` of Kubernetes' programs")
-	named := flag.String("home", "", "`directory` that keeps data and logs; none by default")
+	named := flag.String("home", "", "`directory` that keeps data and logs; by default, only a failure keeps them")
 	flag.Usage = func() {
 		fmt.Fprintln(flag.CommandLine.Output(), "usage: scenario -binaries DIR [flags] NAME=SERVER...")
 		flag.PrintDefaults()
@@ -82,7 +82,7 @@ func main() {
 // runOn does all of it on one server, whose column of the table it fills.
 func runOn(
 	ctx context.Context, name, server, binaries, named string, size sizes, table *table,
-) ([]string, error) {
+) (violations []string, err error) {
 	if named != "" {
 		named = filepath.Join(named, name)
 	}
@@ -90,7 +90,12 @@ func runOn(
 	if err != nil {
 		return nil, err
 	}
-	defer remove()
+	defer func() {
+		// The messages of a failure point to the logs.
+		if len(violations) == 0 && (err == nil || ctx.Err() != nil) {
+			remove()
+		}
+	}()
 	fmt.Fprintf(os.Stderr, "\n%s: three members, three API servers, %d nodes; %s\n", name, size.nodes, home)
 	begun := time.Now()
 	members, err := plane.StartMembers(ctx, server, home, 3)

@@ -50,7 +50,7 @@ func (s *soak) sample(ctx context.Context, process *members.Process, dataDir str
 func allocatedBytes(dir string) (total int64, err error) {
 	err = filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
 		var status syscall.Stat_t
-		if err == nil && path != filepath.Join(dir, "reserve") {
+		if err == nil && filepath.Base(path) != "reserve" {
 			err = syscall.Lstat(path, &status)
 		}
 		if errors.Is(err, fs.ErrNotExist) && path != dir {

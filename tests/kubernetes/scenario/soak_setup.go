@@ -4,8 +4,6 @@ package main
 
 import (
 	"context"
-	"crypto/rand"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"os"
@@ -29,8 +27,8 @@ const (
 
 // soakFiles are the disks and keys of a soak test.
 type soakFiles struct {
-	home                 string
-	masterKey, backupKey string
+	home                            string
+	masterKey, backupKey, joinToken string
 	// By name: "backup", and "data-MEMBER" and "audit-MEMBER" for each member.
 	disks map[string]*members.Disk
 }
@@ -38,9 +36,10 @@ type soakFiles struct {
 func createSoakFiles(home string) (*soakFiles, error) {
 	f := &soakFiles{
 		home: home, masterKey: filepath.Join(home, "master.key"), backupKey: filepath.Join(home, "backup.key"),
-		disks: map[string]*members.Disk{},
+		joinToken: filepath.Join(home, "join.token"),
+		disks:     map[string]*members.Disk{},
 	}
-	if err := errors.Join(os.MkdirAll(home, 0o700), writeKey(f.masterKey), writeKey(f.backupKey)); err != nil {
+	if err := errors.Join(os.MkdirAll(home, 0o700), writeKey(f.masterKey), writeKey(f.backupKey), writeKey(f.joinToken)); err != nil {
 		return nil, err
 	}
 	names := []string{"backup"}
@@ -65,10 +64,7 @@ func createSoakFiles(home string) (*soakFiles, error) {
 }
 
 func writeKey(file string) error {
-	key := make([]byte, 32)
-	// It never fails.
-	_, _ = rand.Read(key)
-	return os.WriteFile(file, []byte(hex.EncodeToString(key)+"\n"), 0o600)
+	return os.WriteFile(file, []byte(members.NewSecret()+"\n"), 0o600)
 }
 
 func (f *soakFiles) unmount() {
@@ -82,6 +78,7 @@ func (f *soakFiles) backupURL() string { return "file://" + f.disks["backup"].Di
 func (f *soakFiles) configure(m *members.Member) {
 	m.Set("--data-dir", f.disks["data-"+m.Name].Dir()+"/data")
 	m.Set("--encryption-key-file", f.masterKey)
+	m.Set("--join-token-file", f.joinToken)
 	m.Set("--audit-log-dir", f.disks["audit-"+m.Name].Dir()+"/audit")
 	// Every acknowledged write is looked up in the logs at the end.
 	m.Set("--audit-log-bytes", "0")

@@ -19,7 +19,7 @@ resolved backup-failing
 put_random /cold/key 500000
 etcdctl defrag --cluster
 stop_member m2
-largest=$(find m3.orrery/state -name '*.sst' -size +400k -o -name '*.blob' -size +400k | head -n 1)
+largest=$(find m3.orrery/member/state -name '*.sst' -size +400k -o -name '*.blob' -size +400k | head -n 1)
 dd if=/dev/urandom of="$largest" bs=1k seek=200 count=1 conv=notrunc
 found member-corrupt 'replaces itself'
 start_member m2

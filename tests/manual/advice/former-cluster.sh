@@ -20,7 +20,7 @@ printf '%s\n' ETCD_MEMBERS=m1=http://127.0.0.1:2380 ETCD_RESTORE=latest >>m1.env
 start_member m1
 wait_healthy
 json_matches '.members[0].quotaBytes == 104857600' orrery capacity show
-eventually jq -e '.format == 9' m1.orrery/orrery.json
+eventually jq -e '.format == 9' m1.orrery/member/orrery.json
 
 orrery members set --if-needed m1,m2
 start_member m2
@@ -31,4 +31,4 @@ stop_member m2
 follow 1 DATA_DIR=m2.orrery
 start_member m2
 resolved cluster-ids-differ member-missing
-test -d m2.orrery.old/state
+test -d m2.orrery.old/member/state

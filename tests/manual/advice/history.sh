@@ -22,7 +22,9 @@ found migration-failing
 start_etcd
 resolved migration-failing
 
-orrery audit enable
+found audit-disabled
+follow 1
+resolved audit-disabled
 ETCDCTL_ENDPOINTS=127.0.0.9:2379 share_client_settings
 sleep 4
 run_section operate/backup 'Save a snapshot'

@@ -14,3 +14,10 @@ openssl rand -hex 32 >join.token
 found key-file-changed 'restart them one at a time'
 restart_with '' m1 m2 m3
 resolved key-file-changed
+
+echo 'a passphrase with several words' >join.token
+restart_with '' m1
+found secret-weak 'openssl rand -hex 32'
+openssl rand -hex 32 >join.token
+restart_with '' m1 m2 m3
+resolved secret-weak

@@ -20,10 +20,10 @@ eventually follow 1
 resolved learner
 export ETCDCTL_ENDPOINTS=127.0.0.1:2379,127.0.0.2:2379
 share_client_settings
-eventually etcdctl member remove "$(member_id m3)"
+remove_member m3
 resolved majority-in-zone
 
-eventually etcdctl member remove "$(member_id m5)"
+remove_member m5
 found even-voters
 follow_page
 resolved even-voters

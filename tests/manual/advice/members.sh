@@ -12,15 +12,24 @@ found member-unresponsive 'Check its process'
 kill -CONT "$(cat m3.pid)"
 resolved member-unresponsive
 
+kill_member m3
+found member-down 'replaces itself'
+mv m3.orrery m3.failed
+start_member m3
+resolved member-down
+eventually has_voters 3
+
 # m3 is gone for good, and a replacement arrives.
 kill_member m3
 found member-down 'gone for good'
 follow 1
-ETCDCTL_ENDPOINTS=127.0.0.1:2379 resolved member-down
+removal=$fix
+found former-member 'Take it out of the endpoints'
+ETCDCTL_ENDPOINTS=127.0.0.1:2379 resolved member-down former-member
 mv m3.orrery m3.lost
 start_member m3
 (found member-waiting)
-follow 2
+fix=$removal follow 2
 resolved member-waiting
 eventually has_voters 3
 

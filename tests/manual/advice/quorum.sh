@@ -21,3 +21,11 @@ asks_for_consent() { [[ $(follow 1 2>&1) == *--accept-data-loss* ]]; }
 eventually asks_for_consent
 eventually eval "$(quoted 1) --accept-data-loss"
 resolved no-quorum
+
+ETCDCTL_ENDPOINTS+=,127.0.0.2:2379,127.0.0.3:2379
+found former-member 'before the forced recovery'
+fails grep 'Start the' status.json
+export ETCDCTL_ENDPOINTS=127.0.0.1:2379
+found sole-voter 'add two voters'
+follow_page
+resolved former-member sole-voter

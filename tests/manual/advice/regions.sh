@@ -41,6 +41,14 @@ found region-offline
 follow 1
 resolved region-offline
 
+orrery region configure --failback automatic --failback-after 1h
+inject lose-region eastus
+found leader-outside-write-region 'Repair that region'
+repair
+found leader-outside-write-region 'To move it now'
+eventually follow 1
+resolved leader-outside-write-region
+
 orrery region configure --enable-automatic-failover=false
 inject lose-region eastus
 found no-leader 'Automatic failover is off'

@@ -12,7 +12,7 @@ create() {
 show() { orrery blame --prefix /; }
 
 open_fixture encrypted-audit 8
-grep encrypted m1.orrery/state/CURRENT
+grep encrypted m1.orrery/member/state/CURRENT
 assert_write_survives_restart
 eventually grep -rq /new m1.audit
 orrery audit verify m1.audit

@@ -29,5 +29,6 @@ assert_restored_also_late() {
 
 overwrite_key_after_restore_point() {
     cluster_with_backup
+    [ "$VARIANT" != production ] || export ETCD_ENCRYPTION_KEY_FILE=master.key
     eventually write_around_restore_point
 }

@@ -3,14 +3,8 @@
 export VARIANT=production BOOTSTRAP=members
 upgrade_with_backup
 
-# The downgrade.
-for m in m1 m2 m3; do
-    stop_member $m
-    as_released start_member $m
-    wait_healthy
-done
+downgrade_under_load
 eventually has_upgraded 0
-assert_no_write_lost
 
 # Once a newer format is in use, a snapshot is the way back.
 upgrade_under_load

@@ -1,17 +1,16 @@
 //! Tests of members that restart with new peer addresses, and of duplicate members.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcd_client::GetOptions;
 use tokio::{net::TcpStream, time::sleep};
 
-use super::listed::until;
-use testkit::{directory::copy, members::Cluster, port::Port};
-
-/// Timeout for conditions that must eventually hold.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-const POLL: Duration = Duration::from_millis(50);
+use testkit::{
+    directory::copy,
+    members::Cluster,
+    port::Port,
+    wait::{expect, until},
+};
 
 /// Waits until member `via` lists member `i` at its current peer URL.
 async fn wait_listed(cluster: &Cluster, via: usize, i: usize) {
@@ -19,32 +18,24 @@ async fn wait_listed(cluster: &Cluster, via: usize, i: usize) {
 }
 
 async fn wait_listed_at(cluster: &Cluster, via: usize, i: usize, urls: &[String]) {
-    let start = Instant::now();
-    loop {
+    until(&format!("m{i} to be listed at {urls:?}"), async || {
         let members = cluster.client(via).await.member_list().await;
         let members = members.map(|list| list.members().to_vec()).unwrap_or_default();
         let name = format!("m{i}");
         let row = members.iter().find(|member| member.name() == name);
-        if row.is_some_and(|member| member.peer_urls() == urls) {
-            return;
-        }
-        assert!(start.elapsed() < TIMEOUT, "m{i} is not listed at {urls:?}: {members:?}");
-        sleep(POLL).await;
-    }
+        expect(row.is_some_and(|member| member.peer_urls() == urls), format!("{members:?}"))
+    })
+    .await;
 }
 
 /// Waits until a serializable read on the member returns `value`.
 async fn wait_value(cluster: &Cluster, i: usize, value: &str) {
-    let start = Instant::now();
-    loop {
+    until(&format!("m{i} to catch up"), async || {
         let local = Some(GetOptions::new().with_serializable());
-        let resp = cluster.client(i).await.get("key", local).await;
-        if resp.is_ok_and(|resp| resp.kvs().iter().any(|kv| kv.value() == value.as_bytes())) {
-            return;
-        }
-        assert!(start.elapsed() < TIMEOUT, "m{i} did not catch up");
-        sleep(POLL).await;
-    }
+        let resp = cluster.client(i).await.get("key", local).await.map_err(|e| e.to_string())?;
+        expect(resp.kvs().iter().any(|kv| kv.value() == value.as_bytes()), format!("{resp:?}"))
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use super::listed::{Listed, until};
+use super::listed::Listed;
+use testkit::wait::until;
 
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -110,7 +111,7 @@ async fn corrupt_single_member_does_not_start_empty() {
     listed.cluster.restart(&[0]).await.unwrap();
     listed.cluster.kill(&[0]);
     listed.list(1);
-    fs::remove_dir_all(listed.cluster.data_dir(0).join("state")).unwrap();
+    fs::remove_dir_all(listed.cluster.data_dir(0).join("member/state")).unwrap();
     listed.cluster.spawn(0);
     listed.wait_reason(0, "has data that was set aside").await;
     let put = listed.cluster.client(0).await.put("k", "", None).await;

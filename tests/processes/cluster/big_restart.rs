@@ -5,11 +5,12 @@
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Txn, TxnOp};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::task::JoinSet;
 
 use testkit::{
     machine,
     members::{Cluster, Setup, client},
+    wait::until,
 };
 
 const KEYS: usize = 1 << 20;
@@ -22,9 +23,6 @@ const LOADERS: usize = 8;
 
 const FIRST_GET_LIMIT: Duration = Duration::from_secs(2);
 const MEMORY_LIMIT: u64 = 1 << 30;
-
-/// Generous enough for any server to restart. The real limit is asserted afterwards.
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test]
 #[ignore = "writes gigabytes; make big-restart"]
@@ -104,14 +102,11 @@ fn value(number: usize) -> Vec<u8> {
 async fn time_to_first_get(endpoint: &str) -> Duration {
     let start = Instant::now();
     let last = KEYS - 1;
-    loop {
-        if let Ok(reply) = client(endpoint).await.get(key(last), None).await {
-            assert_eq!(reply.kvs()[0].value(), value(last));
-            return start.elapsed();
-        }
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for the first get");
-        sleep(Duration::from_millis(5)).await;
-    }
+    let reply =
+        until("the first get", async || client(endpoint).await.get(key(last), None).await).await;
+    let took = start.elapsed();
+    assert_eq!(reply.kvs()[0].value(), value(last));
+    took
 }
 
 /// Returns the highest peak RSS of any member.

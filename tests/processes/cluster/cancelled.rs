@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions, LockOptions};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use base::proto::throughput::{
     BudgetsSet, ThroughputShowRequest, throughput_client::ThroughputClient,
 };
-use testkit::members::{Cluster, Setup};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use testkit::{
+    members::{Cluster, Setup},
+    wait::{expect, until},
+};
 
 /// Runs `call` while the `paused` members are stopped. Returns `None` if it blocked and was
 /// cancelled.
@@ -32,19 +33,17 @@ async fn call_while_paused<T>(
 async fn cancel<T>(cluster: &Cluster, leader: usize, call: impl Future<Output = T>) {
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     assert!(call_while_paused(cluster, &followers, call).await.is_none(), "call did not block");
-    let (mut client, deadline) = (cluster.client(leader).await, Instant::now() + TIMEOUT);
-    while let Err(error) = client.delete("nothing", None).await {
-        assert!(Instant::now() < deadline, "{error}");
-    }
+    let mut client = cluster.client(leader).await;
+    until("a write", async || client.delete("nothing", None).await).await;
 }
 
 /// Waits until the lock or election queue `name` has `count` keys.
 async fn wait_queue_len(client: &mut Client, name: &str, count: i64) {
-    let (deadline, options) = (Instant::now() + TIMEOUT, GetOptions::new().with_prefix());
-    while client.get(name, Some(options.clone())).await.unwrap().count() != count {
-        assert!(Instant::now() < deadline, "queue {name} never had {count} keys");
-        sleep(Duration::from_millis(20)).await;
-    }
+    until(&format!("{count} keys in the queue {name}"), async || {
+        let keys = client.get(name, Some(GetOptions::new().with_prefix())).await.unwrap().count();
+        expect(keys == count, keys)
+    })
+    .await;
 }
 
 /// A call that is dropped after proposing its key must still delete it, or the key blocks the
@@ -67,6 +66,20 @@ async fn cancelled_lock_or_campaign_leaves_queue() {
     client.campaign("election", "first", holder).await.unwrap();
     cancel(&cluster, leader, client.campaign("election", "second", waiter)).await;
     wait_queue_len(&mut client, "election/", 1).await;
+}
+
+#[tokio::test]
+async fn cancelled_put_is_counted_and_logged() {
+    let mut setup = Setup::new(3);
+    setup.flags.push("--warning-unary-request-duration=100ms".to_owned());
+    let cluster = setup.start().await;
+    let leader = cluster.leader().await;
+    cancel(&cluster, leader, cluster.client(leader).await.put("abandoned", "", None)).await;
+    let url: base::network::PeerUrl = cluster.endpoint(leader).parse().unwrap();
+    let (_, metrics) = base::network::http_get::get(&url.address, None, "/metrics").await.unwrap();
+    assert!(metrics.contains("\netcd_server_proposals_pending 0\n"));
+    assert!(!metrics.contains("\netcd_server_proposals_failed_total 0\n"));
+    cluster.wait_log(leader, "abandoned").await;
 }
 
 /// A put that is dropped midway through raising NOSPACE must not keep the member from ever raising
@@ -99,9 +112,8 @@ async fn cancelled_rate_limit_change_completes() {
     let budgets = r#"{"containers": [{"name": "EtcdData", "throughput": 400}]}"#;
     let set =
         BudgetsSet { budgets: Some(serde_json::from_str(budgets).unwrap()), ..Default::default() };
-    let deadline = Instant::now() + TIMEOUT;
     // On a busy machine the change may be rejected, which a cancelled call cannot see, so retry.
-    while Instant::now() < deadline {
+    until("a cancelled change to complete", async || {
         let leader = cluster.leader().await;
         let mut client = ThroughputClient::connect(cluster.endpoint(leader)).await.unwrap();
         let result =
@@ -111,9 +123,10 @@ async fn cancelled_rate_limit_change_completes() {
             sleep(Duration::from_millis(100)).await;
             let resp = client.show(ThroughputShowRequest {}).await.unwrap().into_inner();
             if resp.in_force.unwrap().budgets == set.budgets {
-                return;
+                return Ok(());
             }
         }
-    }
-    panic!("no cancelled change was completed");
+        Err("it was rejected")
+    })
+    .await;
 }

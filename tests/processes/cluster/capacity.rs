@@ -5,7 +5,8 @@ use std::fs;
 use etcd_client::GetOptions;
 use rand::RngCore;
 
-use super::listed::{Listed, until};
+use super::listed::Listed;
+use testkit::wait::until;
 
 /// Waits until `count` members show `expected`.
 async fn shows(listed: &Listed, count: usize, expected: &str) {

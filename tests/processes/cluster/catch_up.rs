@@ -1,10 +1,6 @@
 //! Snapshot catch-up over a slow link that keeps breaking, under write load.
 
-use std::{
-    io,
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::{io, net::SocketAddr, time::Duration};
 
 use etcd_client::GetOptions;
 use tokio::{
@@ -13,7 +9,11 @@ use tokio::{
     time::sleep,
 };
 
-use testkit::{members::Setup, port::Port};
+use testkit::{
+    members::Setup,
+    port::Port,
+    wait::{expect, until},
+};
 
 const STATE_MEBIBYTES: usize = 20;
 
@@ -23,8 +23,6 @@ const CONNECTION_MEBIBYTES: usize = 6;
 
 /// Pause after each MiB, which gives the leader several chances to purge its log.
 const LINK_PAUSE: Duration = Duration::from_millis(150);
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn snapshot_transfer_resumes_over_flaky_link() {
@@ -39,18 +37,8 @@ async fn snapshot_transfer_resumes_over_flaky_link() {
     for number in 0..STATE_MEBIBYTES {
         client.put(number.to_string(), vec![b'x'; 1 << 20], None).await.unwrap();
     }
-    let start = Instant::now();
-    let mut write = async |key: &str| {
-        assert!(start.elapsed() < TIMEOUT, "still writing {key:?}");
-        client.put(key, "", None).await.unwrap();
-        sleep(Duration::from_millis(20)).await;
-    };
     // The log is purged after each such line, so the second line proves one purge.
-    let purges = || cluster.log(leader).matches("saved snapshot").count();
-    let before = purges();
-    while purges() < before + 2 {
-        write("until the log is purged").await;
-    }
+    write_during(&mut client, cluster.wait_log_again(leader, "saved snapshot", 2)).await;
 
     let backend = Port::reserve("http");
     let listener = TcpListener::bind(cluster.peer_address(follower)).await.unwrap();
@@ -58,17 +46,32 @@ async fn snapshot_transfer_resumes_over_flaky_link() {
     cluster.set_member_flags(follower, &[&format!("--listen-peer-urls={}", backend.url())]);
     let offset = cluster.log(follower).len();
     cluster.spawn(follower);
+    write_during(&mut client, cluster.wait_process_log(follower, "applied snapshot")).await;
+    client.put("after it", "", None).await.unwrap();
+    let mut reader = cluster.client(follower).await;
+    let caught_up = until("the follower to catch up", async || {
+        let read = reader.get("after it", Some(GetOptions::new().with_serializable())).await;
+        expect(read.as_ref().is_ok_and(|read| read.count() == 1), format!("{read:?}"))
+    });
+    write_during(&mut client, caught_up).await;
+    cluster.stop(follower).await;
     let logged = |msg| cluster.log(follower)[offset..].matches(msg).count();
-    while logged("applied snapshot") == 0 {
-        write("during the snapshot").await;
-    }
-    let (mut reader, local) =
-        (cluster.client(follower).await, GetOptions::new().with_serializable());
-    while !reader.get("after it", Some(local.clone())).await.is_ok_and(|r| r.count() == 1) {
-        write("after it").await;
-    }
     assert!(logged("resuming interrupted snapshot transfer") > 0);
     assert_eq!(logged("applied snapshot"), 1, "entries after the snapshot were purged");
+}
+
+/// Keeps writing until `done` completes.
+async fn write_during(client: &mut etcd_client::Client, done: impl Future) {
+    let write = async {
+        loop {
+            client.put("meanwhile", "", None).await.unwrap();
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        _ = done => {}
+        () = write => {}
+    }
 }
 
 async fn relay(listener: TcpListener, to: SocketAddr) {

@@ -4,16 +4,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use etcd_client::GetOptions;
-use tokio::{
-    sync::watch,
-    time::{Duration, timeout},
-};
+use tokio::{sync::watch, time::timeout};
 
 use crate::cluster::traffic::{Change, PREFIX, Record, watch_all};
-use testkit::members::Cluster;
-
-/// Generous timeout for reading back one test's history.
-const READ_BACK_TIMEOUT: Duration = Duration::from_secs(30);
+use testkit::{members::Cluster, wait::DEADLINE};
 
 /// Returns a description of each violation. All members must be running.
 pub(crate) async fn violations(cluster: &Cluster, record: &Record) -> Vec<String> {
@@ -21,7 +15,7 @@ pub(crate) async fn violations(cluster: &Cluster, record: &Record) -> Vec<String
     let (_tx, last) = watch::channel(record.last_revision);
     for i in cluster.indices() {
         let endpoint = cluster.endpoint(i);
-        let result = timeout(READ_BACK_TIMEOUT, watch_all(vec![endpoint], last.clone())).await;
+        let result = timeout(DEADLINE, watch_all(vec![endpoint], last.clone())).await;
         let Ok(history) = result else {
             violations.push(format!("member {i}: history does not reach the last write"));
             continue;

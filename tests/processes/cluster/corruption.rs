@@ -1,18 +1,13 @@
 //! Tests that etcd's corruption checks detect a member whose store was modified offline.
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use etcd_client::{AlarmAction, AlarmType, Client};
 use storage::{Location, Rows, Storage, tables::Table};
 use tokio::time::sleep;
 
 use super::members::{Cluster, Setup, tests_etcd};
-
-/// Timeout for the alarm. The checks run every second.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use testkit::wait::{expect, until};
 
 /// Covers a few flush check intervals.
 const FLUSH_WAIT: Duration = Duration::from_secs(2);
@@ -39,7 +34,7 @@ async fn cluster(flags: &[&str]) -> Option<Cluster> {
 
 /// Flips one bit of the latest revision in a stopped member's store.
 fn corrupt(data_dir: &Path) {
-    let storage = Storage::open(Location::Directory(&data_dir.join("state"))).unwrap();
+    let storage = Storage::open(Location::Directory(&data_dir.join("member/state"))).unwrap();
     let snapshot = storage.snapshot();
     let mut cursor = snapshot.cursor(Table::Revisions);
     cursor.seek(&[]).unwrap();
@@ -65,15 +60,12 @@ async fn corrupt_follower(cluster: &mut Cluster) -> usize {
 }
 
 async fn wait_corrupt_alarm(client: &mut Client) -> Vec<u64> {
-    let start = Instant::now();
-    loop {
+    until("an alarm", async || {
         let resp = client.alarm(AlarmAction::Get, AlarmType::Corrupt, None).await.unwrap();
-        if !resp.alarms().is_empty() {
-            return resp.alarms().iter().map(|alarm| alarm.member_id()).collect();
-        }
-        assert!(start.elapsed() < TIMEOUT, "no alarm in {TIMEOUT:?}");
-        sleep(Duration::from_millis(50)).await;
-    }
+        let members = Vec::from_iter(resp.alarms().iter().map(|alarm| alarm.member_id()));
+        expect(!members.is_empty(), "none").map(|()| members)
+    })
+    .await
 }
 
 async fn assert_detected(flags: &[&str], compacts: bool) {
@@ -123,7 +115,7 @@ async fn initial_check_passes_on_healthy_members() {
     let follower = (cluster.leader().await + 1) % 3;
     cluster.stop(follower).await;
     cluster.restart(&[follower]).await.unwrap();
-    assert!(cluster.log(follower).contains("initial corruption checking passed; no corruption"));
+    cluster.wait_process_log(follower, "initial corruption checking passed; no corruption").await;
     cluster.kill(&[0, 1, 2]);
     cluster.restart(&[0, 1, 2]).await.unwrap();
     // Members that start together must not block on each other's hash requests.
@@ -131,7 +123,8 @@ async fn initial_check_passes_on_healthy_members() {
         line.contains("failed hash kv request")
             && (line.contains("no reply in time") || line.contains("timed out"))
     };
-    for log in [0, 1, 2].map(|i| cluster.log(i)) {
+    for i in 0..3 {
+        let log = cluster.startup_log(i).await;
         assert!(!log.lines().any(timed_out), "{log}");
     }
 }
@@ -141,7 +134,7 @@ async fn member_without_log_files_starts_only_by_force() {
     let Some(mut cluster) = cluster(&[]).await else { return };
     cluster.stop(0).await;
     cluster.kill(&[1, 2]);
-    let log_dir = cluster.data_dir(0).join("log");
+    let log_dir = cluster.data_dir(0).join("member/log");
     std::fs::remove_dir_all(&log_dir).unwrap();
     std::fs::create_dir(&log_dir).unwrap();
 
@@ -166,10 +159,10 @@ async fn member_without_log_and_newest_store_file_starts_only_by_force() {
     cluster.client(0).await.put("later", "value", None).await.unwrap();
     cluster.stop(0).await;
     cluster.kill(&[1, 2]);
-    let log_dir = cluster.data_dir(0).join("log");
+    let log_dir = cluster.data_dir(0).join("member/log");
     std::fs::remove_dir_all(&log_dir).unwrap();
     let list = |dir| std::fs::read_dir(dir).into_iter().flatten().map(|file| file.unwrap().path());
-    let files = list(cluster.data_dir(0).join("state")).flat_map(list);
+    let files = list(cluster.data_dir(0).join("member/state")).flat_map(list);
     let newest = files.filter(|path| path.extension().is_some_and(|end| end == "sst")).max();
     std::fs::remove_file(newest.unwrap()).unwrap();
 

@@ -44,7 +44,10 @@ async fn bootstraps_through_discovery_once() {
     cluster.kill(&[0, 1, 2]);
     cluster.restart(&[0, 1, 2]).await.unwrap();
     assert!(
-        cluster.log(0).contains("discovery token is ignored since cluster already initialized")
+        cluster
+            .startup_log(0)
+            .await
+            .contains("discovery token is ignored since cluster already initialized")
     );
     assert_eq!(cluster.client(1).await.get("key", None).await.unwrap().count(), 1);
 }

@@ -6,46 +6,31 @@
 
 use std::{
     fs,
+    net::TcpStream,
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
 };
 
-use etcd_client::GetOptions;
 use tempfile::TempDir;
-use tokio::time::sleep;
 
 use testkit::{
     directory::{copy, crash_copy},
+    http,
     members::{Cluster, Setup, server_under_test},
+    wait::until,
 };
-
-/// Timeout for conditions that must eventually hold.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-const POLL: Duration = Duration::from_millis(50);
 
 const DIVERGED: &str = "this member's data has diverged from the cluster";
 
 /// Writes the key, retrying during elections.
 async fn put(cluster: &Cluster, via: usize, value: &str) {
-    let start = Instant::now();
-    while let Err(error) = cluster.client(via).await.put("key", value, None).await {
-        assert!(start.elapsed() < TIMEOUT, "m{via}: put failed: {error}");
-        sleep(POLL).await;
-    }
+    until("a put", async || cluster.client(via).await.put("key", value, None).await).await;
 }
 
 /// Reads the key linearizably, retrying until the member responds.
 async fn get(cluster: &Cluster, via: usize) -> String {
-    let start = Instant::now();
-    loop {
-        match cluster.client(via).await.get("key", None).await {
-            Ok(resp) => return resp.kvs().iter().map(|kv| kv.value_str().unwrap()).collect(),
-            Err(error) => assert!(start.elapsed() < TIMEOUT, "m{via}: {error}"),
-        }
-        sleep(POLL).await;
-    }
+    let resp = until("a get", async || cluster.client(via).await.get("key", None).await).await;
+    resp.kvs().iter().map(|kv| kv.value_str().unwrap()).collect()
 }
 
 /// Starts a member and asserts that it exits because of divergence. Returns the new log output.
@@ -118,11 +103,8 @@ async fn reverted_member_does_not_vote() {
     let image = cold_copy(&mut cluster, reverted).await;
     put(&cluster, reverted, "late").await;
     // Wait until `other` has connected to the process started after the copy.
-    let connections = |cluster: &Cluster| cluster.log(other).matches("established TCP").count();
-    let start = Instant::now();
-    while connections(&cluster) < 3 && start.elapsed() < TIMEOUT / 6 {
-        sleep(POLL).await;
-    }
+    let is_connected = |log: &str| log.matches("established TCP").count() >= 3;
+    cluster.wait_log_until(other, "a third connection", is_connected).await;
     get(&cluster, other).await;
     cluster.kill(&[leader]);
     revert(&mut cluster, reverted, &image);
@@ -153,7 +135,7 @@ async fn member_exits_if_cluster_lost_its_committed_write() {
 #[tokio::test]
 async fn reverted_member_rejoins_automatically() {
     let token = tempfile::NamedTempFile::new().unwrap();
-    fs::write(token.path(), "0123456789abcdef0123456789abcdef").unwrap();
+    fs::write(token.path(), "0123456789abcdef".repeat(4)).unwrap();
     let mut setup = Setup::new(3);
     setup.flags.push(format!("--join-token-file={}", token.path().display()));
     let (mut cluster, [leader, reverted, _]) = start_three(setup).await;
@@ -207,6 +189,35 @@ fn restore(cluster: &Cluster, i: usize, snapshot: &Path) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
+/// The restore gives the cluster and its members their old IDs.
+#[tokio::test]
+async fn member_that_missed_a_restore_does_not_stop_the_restored_ones() {
+    let dir = TempDir::new().unwrap();
+    let files = snapshots(&["restored"], dir.path()).await;
+    let mut cluster = Cluster::start(3).await;
+    put(&cluster, 2, "old").await;
+    cluster.kill(&[0, 1, 2]);
+    for i in [0, 1] {
+        cluster.wipe(i);
+        restore(&cluster, i, &files[0]);
+    }
+    cluster.restart(&[0, 1]).await.unwrap();
+    cluster.spawn(2);
+    for i in [0, 1] {
+        cluster.wait_process_log(i, "data directory is not the one recorded").await;
+    }
+    put(&cluster, 0, "new").await;
+    cluster.kill(&[0, 1]);
+    cluster.restart(&[0, 1]).await.unwrap();
+    assert_eq!(get(&cluster, 1).await, "new");
+
+    cluster.kill(&[2]);
+    cluster.wipe(2);
+    restore(&cluster, 2, &files[0]);
+    cluster.restart(&[2]).await.unwrap();
+    assert_eq!(get(&cluster, 2).await, "new");
+}
+
 #[tokio::test]
 async fn member_restored_from_minority_snapshot_exits() {
     let dir = TempDir::new().unwrap();
@@ -257,7 +268,8 @@ async fn members_restored_from_three_snapshots_elect_no_leader() {
         cluster.wait_log(i, "the candidate from a different snapshot").await;
     }
     for i in 0..3 {
-        assert_eq!(cluster.client(i).await.status().await.unwrap().leader(), 0);
+        let metrics = http::get(cluster.client_address(i), "/metrics").await.body;
+        assert!(metrics.contains("\netcd_server_has_leader 0\n"), "{metrics}");
     }
 }
 
@@ -267,12 +279,12 @@ async fn empty_members_adopt_restored_state() {
     let mut cluster = Setup::new(3).prepare();
     restore(&cluster, 0, &snapshots(&["saved"], dir.path()).await[0]);
     cluster.spawn(0);
-    let local = || Some(GetOptions::new().with_serializable());
-    let start = Instant::now();
-    while cluster.client(0).await.get("key", local()).await.is_err() {
-        assert!(start.elapsed() < TIMEOUT, "restored member did not start");
-        sleep(POLL).await;
-    }
+    until("the restored member", async || {
+        TcpStream::connect(cluster.client_address(0)).map_err(|error| error.to_string())?;
+        let response = http::get(cluster.client_address(0), "/livez").await;
+        (response.status == 200).then_some(()).ok_or(response.body)
+    })
+    .await;
     cluster.restart(&[1, 2]).await.unwrap();
     for i in 0..3 {
         assert_eq!(get(&cluster, i).await, "saved");
@@ -296,7 +308,7 @@ async fn member_with_minority_digest_exits() {
     cluster.stop(outlier).await;
     cluster.set_environment(&[("FAILPOINTS", "value-changed=return")]);
     cluster.restart(&[outlier]).await.unwrap();
-    if !cluster.log(outlier).contains("failpoint enabled") {
+    if !cluster.startup_log(outlier).await.contains("failpoint enabled") {
         return testkit::machine::skip("the server under test has no failpoints");
     }
     put(&cluster, leader, "to be changed").await;

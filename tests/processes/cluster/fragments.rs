@@ -1,7 +1,5 @@
 //! Tests of oversized watch responses, with and without fragmentation.
 
-use std::time::Duration;
-
 use base::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
     WatchResponse, kv_client::KvClient, request_op::Request, watch_client::WatchClient,
@@ -13,7 +11,7 @@ use prost::Message;
 use tokio::time::timeout;
 use tonic::{Streaming, transport::Channel};
 
-use testkit::members::Setup;
+use testkit::{members::Setup, wait::DEADLINE};
 
 const MIB: usize = 1 << 20;
 
@@ -24,9 +22,6 @@ const REQUEST_BYTES_MAX: usize = 2 * MIB + MIB / 2;
 const RESPONSE_BYTES_MAX: usize = REQUEST_BYTES_MAX + MIB / 2;
 
 const KEYS: usize = 6;
-
-/// Enough to transfer 12 MiB on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn watch(channel: &Channel, create: WatchCreateRequest) -> Streaming<WatchResponse> {
     let create =
@@ -48,7 +43,7 @@ async fn receive(stream: &mut Streaming<WatchResponse>, last: i64) -> Vec<(usize
     let mut all = Vec::new();
     let (mut parts, mut events) = (0, Vec::new());
     loop {
-        let response = timeout(TIMEOUT, stream.message()).await.expect("timed out");
+        let response = timeout(DEADLINE, stream.message()).await.expect("timed out");
         let response = response.unwrap().expect("stream closed");
         let size = response.encoded_len();
         let is_fragment = parts > 0 || response.fragment;

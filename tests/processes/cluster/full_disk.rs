@@ -1,7 +1,7 @@
 //! Recovery from a disk filled by client writes: delete, compact, defragment and disarm must always
 //! restore writes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcd_client::{
     AlarmAction, AlarmOptions, AlarmType, Client, CompactionOptions, DeleteOptions, Error,
@@ -14,9 +14,8 @@ use testkit::{
     disk::Disk,
     machine::skip,
     members::{Cluster, Setup},
+    wait::until,
 };
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A cluster with a separate disk for each member.
 struct Fixture {
@@ -107,13 +106,9 @@ async fn delete(client: &mut Client, prefix: &str) -> usize {
         Ok(deleted) => assert_eq!(deleted.deleted(), before),
         Err(error) => assert!(is_timeout(&error), "{error}"),
     }
-    let deadline = Instant::now() + TIMEOUT;
-    let after = loop {
-        match client.get(prefix, count_only.clone()).await {
-            Ok(after) => break after,
-            Err(error) => assert!(is_timeout(&error) && Instant::now() < deadline, "{error}"),
-        }
-    };
+    let check = |error: &Error| assert!(is_timeout(error), "{error}");
+    let count = async || client.get(prefix, count_only.clone()).await.inspect_err(check);
+    let after = until("the count", count).await;
     assert_eq!(after.count(), 0);
     let physical = CompactionOptions::new().with_physical();
     client.compact(after.header().unwrap().revision(), Some(physical)).await.unwrap();
@@ -177,11 +172,7 @@ async fn alarm_auto_disarms_after_deleting_large_values() {
     }
     full.fill(10_000).await;
     delete(&mut client, "large/").await;
-    let deadline = Instant::now() + TIMEOUT;
-    while let Err(error) = client.put("again", "", None).await {
-        assert!(Instant::now() < deadline, "{error}");
-        sleep(Duration::from_millis(100)).await;
-    }
+    until("a write", async || client.put("again", "", None).await).await;
 }
 
 /// The burst fits only if the Raft log is purged during it.

@@ -14,8 +14,8 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use super::{listed::until, stalls::one_stalling};
-use testkit::{http, members::Cluster};
+use super::stalls::one_stalling;
+use testkit::{http, members::Cluster, wait::until};
 
 const REDIRECTED: &str = "there is no connection available";
 const READY: &str = "ready to serve client requests";
@@ -54,12 +54,8 @@ async fn wait_for_grpc_health(cluster: &Cluster, service: &str, expected: Servin
 
 /// Waits for a log line that contains all `parts`.
 async fn wait_for_line(cluster: &Cluster, i: usize, parts: &[&str]) {
-    until(parts[0], async || {
-        let log = cluster.log(i);
-        let is_logged = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
-        is_logged.then_some(()).ok_or(log)
-    })
-    .await;
+    let has_line = |log: &str| log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
+    cluster.wait_log_until(i, parts[0], has_line).await;
 }
 
 /// Stalls the leader m0 by a put of `trigger`, and then writes `backlog_mib`.
@@ -130,33 +126,35 @@ async fn restarted_member_is_live_but_not_ready_without_a_quorum() {
     wait_for_line(&cluster, 0, &["quorum is unreachable", "m1", "m2"]).await;
     wait_for_line(&cluster, 0, &["lost leader", r#""cause":"#]).await;
     cluster.stop(0).await;
+    cluster.set_flags(&["--enable-ui"]);
     cluster.spawn(0);
     wait_for_grpc_health(&cluster, "livez", ServingStatus::Serving).await;
     wait_for_grpc_health(&cluster, "", ServingStatus::NotServing).await;
     wait_for_probe(&cluster, 0, "/livez", 200, "ok").await;
     wait_for_probe(&cluster, 0, "/readyz", 503, "has not caught up").await;
     wait_for_probe(&cluster, 0, "/readyz?exclude=linearizable_read", 200, "ok").await;
+    wait_for_probe(&cluster, 0, "/ui", 200, "m0").await;
+    for page in ["/ui/keys", "/ui/history?key=a"] {
+        wait_for_probe(&cluster, 0, page, 503, "has not caught up").await;
+    }
 
     let mut client = KvClient::new(go_channel(&cluster, 0).await);
     let local = RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };
-    client.range(local).await.expect("serializable reads need no quorum");
+    assert_eq!(client.range(local).await.unwrap_err().message(), REDIRECTED);
     // Without a deadline, the delay of a redirection exceeds the limit for slow reads.
     let linearizable = RangeRequest { key: "a".into(), ..RangeRequest::default() };
     assert_eq!(client.range(linearizable).await.unwrap_err().message(), REDIRECTED);
     assert_eq!(failed_put(client).await.message(), REDIRECTED);
     let other_client = KvClient::new(cluster.channel(0).await);
     assert_ne!(failed_put(other_client).await.message(), REDIRECTED);
-    assert_eq!(cluster.log(0).matches(READY).count(), 1);
-    until("a warning from the new process", async || {
-        let log = cluster.log(0);
-        (log.matches("quorum is unreachable").count() >= 2).then_some(()).ok_or(log)
-    })
-    .await;
-    assert!(!cluster.log(0).contains(REDIRECTED), "a redirection was logged as a slow request");
+    let log = cluster.wait_process_log(0, "quorum is unreachable").await;
+    assert!(!log.contains(READY), "{log}");
 
     cluster.restart(&[1]).await.unwrap();
     wait_for_grpc_health(&cluster, "", ServingStatus::Serving).await;
     wait_for_probe(&cluster, 0, "/readyz", 200, "ok").await;
+    let log = cluster.startup_log(0).await;
+    assert!(!log.contains(REDIRECTED), "a redirection was logged as a slow request");
 }
 
 /// A watch that the old leader has ended may be reopened on a member that waits for the election.
@@ -218,7 +216,7 @@ async fn new_keep_alive_stream_stays_on_a_member_that_reaches_the_leader() {
             assert_eq!(responses.next().await.unwrap().map_err(|e| e.to_string())?.ttl, 600);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        Ok(())
+        Ok::<_, String>(())
     })
     .await;
 }

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use testkit::{
     machine::announce,
     members::{Cluster, Setup},
+    wait::DEADLINE,
 };
 
 /// A follower may apply a grant before the leader, which serves TTL requests.
@@ -89,7 +90,7 @@ async fn check_mass_expiry(max: i64, last_second: u64) {
         if left == 0 {
             break start.elapsed();
         }
-        assert!(start.elapsed() < Duration::from_secs(120), "{left} keys are left");
+        assert!(start.elapsed() < DEADLINE, "{left} keys are left");
     };
     assert!(client.leases().await.unwrap().leases().is_empty());
     announce(&format!(

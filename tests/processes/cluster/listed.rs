@@ -4,19 +4,16 @@ use std::{
     fs,
     path::PathBuf,
     process::{Command, Output},
-    time::{Duration, Instant},
 };
 
 use etcd_client::GetOptions;
 use tempfile::TempDir;
-use tokio::{net::TcpStream, time::sleep};
 
 use testkit::{
     http,
     members::{Cluster, Setup},
+    wait::until,
 };
-
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) struct Listed {
     pub(crate) cluster: Cluster,
@@ -90,14 +87,14 @@ impl Listed {
     pub(crate) async fn wait_reason(&self, i: usize, expected: &str) {
         let address = self.cluster.client_address(i);
         // The listener is replaced when a member starts to wait, which resets its connections.
+        // An earlier start may have logged the same reason.
+        let has_reason = |log: &str| {
+            log.rsplit("\"starting member\"").next().unwrap_or_default().contains(expected)
+        };
         until(expected, async || {
-            let log = self.cluster.log(i);
-            // An earlier start may have logged the same reason.
-            let latest = log.rsplit("\"starting member\"").next().unwrap_or_default();
-            if !latest.contains(expected) || TcpStream::connect(address).await.is_err() {
-                return Err(log);
-            }
-            let resp = http::get(address, "/readyz").await;
+            self.cluster.wait_log_until(i, expected, has_reason).await;
+            let resp =
+                http::try_get(address, "/readyz").await.map_err(|error| error.to_string())?;
             (resp.status == 503 && resp.body.contains(expected)).then_some(()).ok_or(resp.body)
         })
         .await;
@@ -127,7 +124,7 @@ impl Listed {
             let resp = self.cluster.client(i).await.get(prefix, options).await;
             let resp = resp.map_err(|error| error.to_string())?;
             let keys = resp.kvs().iter().map(|kv| kv.key_str().unwrap().to_owned());
-            Ok((resp.header().unwrap().cluster_id(), keys.collect()))
+            Ok::<_, String>((resp.header().unwrap().cluster_id(), keys.collect()))
         })
         .await
     }
@@ -135,17 +132,5 @@ impl Listed {
     pub(crate) async fn put(&self, i: usize, key: &str) {
         let put = async || self.cluster.client(i).await.put(key, "", None).await;
         until("a put", async || put().await.map_err(|error| error.to_string())).await;
-    }
-}
-
-/// Retries `attempt` until it succeeds. Panics with its last error after a timeout.
-pub(crate) async fn until<T>(what: &str, attempt: impl AsyncFn() -> Result<T, String>) -> T {
-    let start = Instant::now();
-    loop {
-        match attempt().await {
-            Ok(value) => return value,
-            Err(error) => assert!(start.elapsed() < TIMEOUT, "timed out on {what}: {error}"),
-        }
-        sleep(Duration::from_millis(100)).await;
     }
 }

@@ -1,7 +1,5 @@
 //! Memory usage of many concurrent large ranges, as when API servers start together.
 
-use std::time::{Duration, Instant};
-
 use axum::body::{Body, BodyDataStream};
 use base::proto::etcdserverpb::RangeRequest;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -9,13 +7,13 @@ use etcd_client::{Txn, TxnOp};
 use futures::{StreamExt, future::join_all};
 use prost::Message;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
-use tokio::time::sleep;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
 use testkit::{
     machine::{announce, exclusive, peak_resident_bytes, resident_bytes},
     members::Cluster,
+    wait::{expect, until},
 };
 
 /// Value bytes written per transaction.
@@ -25,9 +23,6 @@ const METHODS: [&str; 2] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStr
 
 /// Bytes that every client reads before any continues. Exceeds all transport buffers.
 const HEAD_BYTES: usize = 16 << 20;
-
-/// The allocator releases free memory within about 10 s.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Parameters of a concurrent list workload.
 #[derive(Clone, Copy, Debug)]
@@ -75,11 +70,11 @@ async fn check(load: Load, mebibytes_max: u64) {
     announce(&format!("{load:?}: RSS grew by {growth} MiB"));
     assert!(growth < mebibytes_max, "RSS grew by {growth} MiB");
 
-    let start = Instant::now();
-    while resident_bytes(pid).saturating_sub(before) >> 20 > growth / 2 {
-        assert!(start.elapsed() < RELEASE_TIMEOUT, "most of {growth} MiB was not released");
-        sleep(Duration::from_millis(100)).await;
-    }
+    until(&format!("most of {growth} MiB to be released"), async || {
+        let left = resident_bytes(pid).saturating_sub(before) >> 20;
+        expect(left <= growth / 2, left)
+    })
+    .await;
 }
 
 /// Loads random values, so that the store is as large as the response.

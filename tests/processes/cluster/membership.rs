@@ -13,6 +13,7 @@ use crate::cluster::{check, traffic::Traffic};
 use testkit::{
     machine,
     members::{Cluster, Setup, client},
+    wait::{expect, until},
 };
 
 /// Writes between test steps.
@@ -24,11 +25,6 @@ const MANY_WRITES: u64 = 2000;
 /// Flags that make a briefly stopped member need a snapshot.
 const SHORT_LOG: [&str; 2] = ["--snapshot-count=200", "--snapshot-catchup-entries=50"];
 
-/// Timeout for conditions that must eventually hold. A cluster counts as healthy only after 5 s.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-const POLL: Duration = Duration::from_millis(50);
-
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 const NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
@@ -38,15 +34,11 @@ async fn retry_on<T, F: Future<Output = Result<T, Error>>>(
     transient: &str,
     mut call: impl FnMut() -> F,
 ) -> Result<T, Error> {
-    let start = Instant::now();
-    loop {
-        match call().await {
-            Err(error) if error.to_string().contains(transient) && start.elapsed() < TIMEOUT => {
-                sleep(POLL).await;
-            }
-            result => return result,
-        }
-    }
+    until("another result", async || match call().await {
+        Err(error) if error.to_string().contains(transient) => Err(error),
+        result => Ok(result),
+    })
+    .await
 }
 
 /// Adds a member and returns its ID.
@@ -134,11 +126,10 @@ async fn member_api_matches_etcd() {
     let promoted =
         retry_on(NOT_READY, || async { cluster.client(2).await.member_promote(learner).await });
     promoted.await.unwrap();
-    let start = Instant::now();
-    while cluster.client(i).await.status().await.unwrap().is_learner() {
-        assert!(start.elapsed() < TIMEOUT, "member {i} is still a learner");
-        sleep(POLL).await;
-    }
+    until("the member to know of its promotion", async || {
+        expect(!cluster.client(i).await.status().await.unwrap().is_learner(), "it is a learner")
+    })
+    .await;
     cluster.client(i).await.put("key", "value", None).await.unwrap();
 
     let members = list(&cluster.endpoint(i)).await;

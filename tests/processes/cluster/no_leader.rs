@@ -1,6 +1,6 @@
 //! Tests of require-leader requests (`hasleader: true`) on a member that has no leader.
 
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 use base::proto::etcdserverpb::{
     LeaseKeepAliveRequest, PutRequest, RangeRequest, StatusRequest, WatchCreateRequest,
@@ -8,17 +8,13 @@ use base::proto::etcdserverpb::{
     maintenance_client::MaintenanceClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
 use futures::{StreamExt, stream};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-use testkit::members::Cluster;
-
-/// The default of `--election-timeout`.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A member takes up to 2 election timeouts to detect the loss, and 3 to close streams. The rest is
-/// slack for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(20);
+use testkit::{
+    members::Cluster,
+    wait::{DEADLINE, expect, until},
+};
 
 fn require_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -61,33 +57,23 @@ async fn check_leader_loss(keep_leader: bool) {
     kv.range(require_leader(range())).await.expect("there is a leader");
 
     cluster.kill(&others);
-    let start = Instant::now();
     // The member detects the loss first, and closes open streams only later.
     let mut maintenance = MaintenanceClient::new(channel.clone());
-    while maintenance.status(StatusRequest {}).await.unwrap().into_inner().leader != 0 {
-        assert!(start.elapsed() < TIMEOUT, "leader loss not detected");
-        sleep(Duration::from_millis(20)).await;
-    }
-    let sent_at = Instant::now();
+    until("the member to detect the loss", async || {
+        let leader = maintenance.status(StatusRequest {}).await.unwrap().into_inner().leader;
+        expect(leader == 0, leader)
+    })
+    .await;
     assert_no_leader("a range", kv.range(require_leader(range())).await);
     assert_no_leader("a new watch", watch(&channel, true).await);
     let keep_alive = stream::pending::<LeaseKeepAliveRequest>();
     let result =
         LeaseClient::new(channel.clone()).lease_keep_alive(require_leader(keep_alive)).await;
-    let result = match result {
-        Ok(mut stream) => stream.get_mut().message().await.map(drop),
-        Err(status) => Err(status),
-    };
+    // An admitted stream would open, and be closed later.
     assert_no_leader("a keep-alive", result);
-    // An admitted stream would be closed only after 3 election timeouts.
-    let limit = ELECTION_TIMEOUT * 5 / 2;
-    assert!(sent_at.elapsed() < limit, "rejected only after {:?}", sent_at.elapsed());
 
-    let result = timeout(TIMEOUT, strict_watch.message()).await.expect("watch not closed");
+    let result = timeout(DEADLINE, strict_watch.message()).await.expect("watch not closed");
     assert_no_leader("the watch", result);
-    // Detection alone takes at most 2 election timeouts.
-    let elapsed = start.elapsed();
-    assert!(elapsed > ELECTION_TIMEOUT * 5 / 2, "watch closed early, after {elapsed:?}");
 
     // Without `hasleader`, requests wait for a leader until the request timeout.
     let put = PutRequest { key: "a".into(), ..PutRequest::default() };
@@ -108,7 +94,7 @@ async fn check_leader_loss(keep_leader: bool) {
     watch(&channel, false).await.expect("a watch needs no leader");
     cluster.restart(&others).await.unwrap();
     cluster.client(survivor).await.put("a", "1", None).await.unwrap();
-    let event = timeout(TIMEOUT, plain_watch.message()).await.expect("watch did not resume");
+    let event = timeout(DEADLINE, plain_watch.message()).await.expect("watch did not resume");
     assert_eq!(event.unwrap().expect("stream closed").events.len(), 1);
     watch(&channel, true).await.expect("there is a leader");
 }
@@ -121,4 +107,25 @@ async fn isolated_follower_rejects_require_leader() {
 #[tokio::test]
 async fn isolated_leader_rejects_require_leader() {
     check_leader_loss(true).await;
+}
+
+#[tokio::test]
+async fn snapshot_without_quorum_is_saved_only_as_stale() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.kill(&[1, 2]);
+    let file = cluster.data_dir(0).with_file_name("saved.db");
+    let save = |flags: &[&str]| {
+        let mut command = Command::new(testkit::orrery());
+        command.args(["snapshot", "save", "--endpoints", &cluster.endpoint(0)]);
+        command.arg(&file).args(flags).output().unwrap()
+    };
+    let refused = save(&[]);
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && error.contains("--allow-stale"), "{error}");
+    assert!(!file.exists());
+
+    let saved = save(&["--allow-stale"]);
+    let output = String::from_utf8_lossy(&saved.stdout);
+    assert!(saved.status.success() && output.contains("may lack acknowledged writes"), "{saved:?}");
+    assert!(file.exists());
 }

@@ -4,7 +4,7 @@ use std::{path::Path, process::Command};
 
 use testkit::members::Setup;
 
-const WARNING: &str = "one CA is trusted for peers and clients";
+const WARNING: &str = "a client's certificate may pass as a peer's";
 
 /// Returns true if the peer URL accepts a TLS connection with this certificate.
 fn is_admitted(url: &str, certificates: &Path, name: &str) -> bool {
@@ -14,7 +14,7 @@ fn is_admitted(url: &str, certificates: &Path, name: &str) -> bool {
     curl.current_dir(certificates).output().unwrap().status.success()
 }
 
-/// If one CA signs for both peers and clients, `etcdclient.crt` suffices to join as a voter.
+/// If one CA signs for both peers and clients, `etcdclient.crt` passes as a peer's certificate.
 #[tokio::test]
 async fn only_shared_ca_admits_clients_as_peers_and_warns() {
     for is_shared in [false, true] {
@@ -29,6 +29,6 @@ async fn only_shared_ca_admits_clients_as_peers_and_warns() {
         let cluster = setup.start().await;
         assert!(is_admitted(&cluster.peer_url(0), &certificates, "peer"));
         assert_eq!(is_admitted(&cluster.peer_url(0), &certificates, "etcdclient"), is_shared);
-        assert_eq!(cluster.log(0).contains(WARNING), is_shared);
+        assert_eq!(cluster.startup_log(0).await.contains(WARNING), is_shared);
     }
 }

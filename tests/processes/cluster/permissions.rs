@@ -54,7 +54,7 @@ async fn data_is_private_even_with_open_existing_modes() {
     assert_eq!(modes, [0o755, 0o644, 0o755].map(Some));
 
     cluster.stop(0).await;
-    for dir in ["log", "state"].map(|name| data_dir.join(name)) {
+    for dir in ["member/log", "member/state"].map(|name| data_dir.join(name)) {
         for path in tree(&dir).into_iter().chain([dir]) {
             let open = if path.is_dir() { 0o755 } else { 0o644 };
             fs::set_permissions(&path, Permissions::from_mode(open)).unwrap();

@@ -2,7 +2,8 @@
 
 use std::{cell::Cell, fs, path::Path, time::Duration};
 
-use super::listed::{Listed, until};
+use super::listed::Listed;
+use testkit::wait::until;
 
 async fn start(flags: &[&str]) -> Listed {
     let mut listed = Listed::prepare(3, 3);
@@ -27,7 +28,7 @@ async fn mode_changes_under_load_and_survives_a_restart() {
     let is_done = Cell::new(false);
     let change = async {
         for mode in ["leader-lease", "commit-wait", "read-index", "commit-wait"] {
-            listed.succeeds(&format!("read-mode set {mode}")).await;
+            listed.succeeds(&format!("read-mode set {mode} --force")).await;
             all_use(&listed, mode).await;
         }
         is_done.set(true);
@@ -52,12 +53,18 @@ async fn first_change_needs_all_members_and_a_fallback_names_its_cause() {
     listed.refuses("read-mode set lease", "expected read-index, leader-lease").await;
     listed.cluster.kill(&[2]);
     listed.put(0, "k").await;
-    listed.refuses("read-mode set commit-wait", "m2 is unreachable").await;
+    listed.refuses("read-mode set commit-wait --force", "m2 is unreachable").await;
+    listed.refuses("read-mode set leader-lease --dry-run", "m2 is unreachable").await;
     listed.refuses("read-mode show", "m2").await;
     listed.cluster.restart(&[2]).await.unwrap();
     all_use(&listed, "read-index").await;
 
-    let shown = listed.succeeds("read-mode set commit-wait").await;
+    listed.refuses("read-mode set commit-wait", "m0: its clock's error bound exceeds").await;
+    // Neither the refusal nor a dry run activates the format.
+    listed.succeeds("read-mode set leader-lease --dry-run").await;
+    let dry_run = listed.tool("read-mode set leader-lease --dry-run").await;
+    assert!(String::from_utf8_lossy(&dry_run.stderr).contains("format 10"), "{dry_run:?}");
+    let shown = listed.succeeds("read-mode set commit-wait --force").await;
     assert!(shown.contains("error bound exceeds 50 ms"), "{shown}");
     listed.refuses("read-mode show", "falling back to the read index: m0, m1, m2").await;
     listed.cluster.kill(&[2]);

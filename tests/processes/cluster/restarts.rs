@@ -1,16 +1,16 @@
 //! Tests of rolling restarts, and of restarts before bootstrap has completed.
 
-use std::time::Duration;
-
-use tokio::time::sleep;
+use base::proto::diagnosis::{
+    DiagnoseRequest, DiagnoseResponse, diagnosis_client::DiagnosisClient,
+};
+use tonic::{Response, transport::Channel};
 
 use testkit::{
     machine,
     members::{Cluster, Setup},
     rolling_restart::roll,
+    wait::{expect, until},
 };
-
-const POLL: Duration = Duration::from_millis(50);
 
 #[tokio::test]
 async fn rolling_restart_fails_no_retried_request() {
@@ -34,11 +34,15 @@ async fn bootstrap_completes_after_isolated_first_starts() {
     let mut cluster = Setup::new(3).prepare();
     for i in 0..3 {
         cluster.spawn(i);
-        let mut client = cluster.client(i).await;
+        let mut diagnosis =
+            DiagnosisClient::new(Channel::from_shared(cluster.endpoint(i)).unwrap().connect_lazy());
         // A non-zero term means that the member has a log.
-        while client.status().await.map_or(0, |status| status.raft_term()) == 0 {
-            sleep(POLL).await;
-        }
+        let has_term =
+            |response: Response<DiagnoseResponse>| response.get_ref().reports[0].term > 0;
+        until("a term", async || {
+            expect(diagnosis.diagnose(DiagnoseRequest::default()).await.is_ok_and(has_term), "none")
+        })
+        .await;
         cluster.kill(&[i]);
     }
     // Readiness implies that the cluster has formed.

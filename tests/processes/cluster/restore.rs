@@ -1,12 +1,13 @@
 //! `--restore`: earlier states, idle times, drills, and `orrery recover` beside a backup.
 
-use std::fs;
+use std::{fs, path::PathBuf};
 
 use super::{
     auto_bootstrap::{wait_for_backup, wipe},
-    listed::{Listed, until},
+    listed::Listed,
 };
 use base::proto::mark::{format_time, now_ms};
+use testkit::wait::until;
 
 /// Starts a cluster whose backup has the key `k1` at revision 2.
 async fn backed_up(members: &[usize]) -> Listed {
@@ -119,6 +120,80 @@ async fn idle_time_is_covered_and_does_not_change_the_restored_cluster() {
 }
 
 #[tokio::test]
+async fn restore_needs_a_choice_about_encryption_and_reports_the_read_mode() {
+    let mut listed = backed_up(&[0]).await;
+    // No checkpoint follows this restart.
+    fs::write(listed.path("master"), "fedcba9876543210".repeat(4)).unwrap();
+    let key = format!("--encryption-key-file={}", listed.path("master").display());
+    listed.cluster.stop(0).await;
+    listed.set_backup_flags(&[&key]);
+    listed.cluster.restart(&[0]).await.unwrap();
+    listed.succeeds("read-mode set leader-lease").await;
+    put(&listed, 0, "k2").await;
+
+    let flags = store_flags(&listed, "--backup").join(" ");
+    let command = |flag: &str, name: &str| {
+        format!("backup restore {flags} {flag}={}", listed.path(name).display())
+    };
+    listed.refuses(&command("--to=2 --data-dir", "a"), "of an encrypted cluster").await;
+    listed.refuses(&command("--snapshot", "a"), "--encrypt-with=none").await;
+    assert!(!listed.path("a").exists());
+    listed.succeeds(&command("--encrypt-with=none --snapshot", "a")).await;
+    let output = listed.tool(&command(&format!("{key} --data-dir"), "b")).await;
+    let warnings = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && warnings.contains("read-mode set leader-lease"),
+        "{output:?}"
+    );
+
+    wipe(&mut listed, &[0]);
+    listed.set_backup_flags(&["--restore=latest", "--encrypt-with=auto"]);
+    listed.spawn(&[0]);
+    listed.wait_reason(0, "of an encrypted cluster").await;
+    let flags = ["--restore=latest", "--encrypt-with=none"];
+    assert_eq!(restore(&mut listed, &[0], &flags).await.0, "k1 k2");
+}
+
+#[tokio::test]
+async fn pruning_error_lasts_until_its_cause_is_gone() {
+    let mut listed = backed_up(&[0]).await;
+    // A directory cannot be deleted like an object. Its name also makes a restore test due.
+    let only = |dir: PathBuf| fs::read_dir(dir).unwrap().next().unwrap().unwrap().path();
+    let obstacle =
+        only(only(listed.path("backup"))).join("trials/00000000000000000001-0-t0-i0-r0-m0-b0-0");
+    fs::create_dir_all(&obstacle).unwrap();
+    let flags = ["--backup-retention-days=0", "--backup-checkpoint-bytes=1"];
+    // The second leader's test is due only because the first has not recorded its own.
+    for _ in 0..2 {
+        listed.cluster.kill(&[0]);
+        listed.set_backup_flags(&flags);
+        listed.cluster.restart(&[0]).await.unwrap();
+        until("a pruning error", async || {
+            let error = String::from_utf8(listed.tool("backup status").await.stderr).unwrap();
+            error.contains("cannot prune").then_some(()).ok_or(error)
+        })
+        .await;
+        let write = async {
+            loop {
+                listed.put(0, "k2").await;
+                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            }
+        };
+        tokio::select! {
+            () = listed.cluster.wait_log_again(0, "uploaded backup checkpoint", 1) => {}
+            () = write => {}
+        }
+        listed.refuses("backup status", "cannot prune").await;
+    }
+    fs::remove_dir(obstacle).unwrap();
+    until("a repeated pruning", async || {
+        let output = listed.tool("backup status").await;
+        output.status.success().then_some(()).ok_or(format!("{output:?}"))
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn recovery_refuses_a_survivor_that_is_behind_the_backup() {
     let mut listed = backed_up(&[0, 1, 2]).await;
     listed.keys(2, "k").await;
@@ -149,8 +224,7 @@ async fn restored_cluster_does_not_adopt_a_wrong_backup_key() {
     fs::write(listed.path("wrong"), "fedcba9876543210".repeat(4)).unwrap();
     copy.set_flags(&[&to, &format!("--backup-key-file={}", listed.path("wrong").display())]);
     copy.restart(&[0]).await.unwrap();
-    let failure = async || copy.log(0).find("with another key").ok_or_else(|| copy.log(0));
-    until("a reported failure", failure).await;
+    copy.wait_log(0, "with another key").await;
 }
 
 #[tokio::test]

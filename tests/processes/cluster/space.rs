@@ -1,11 +1,6 @@
 //! Tests of the NOSPACE alarm, raised by the storage quota or by a full disk.
 
-use std::{
-    fs::File,
-    io::Write,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{fs::File, io::Write, path::Path, time::Duration};
 
 use etcd_client::{
     AlarmAction, AlarmType, Client, CompactionOptions, Compare, CompareOp, Error, Txn, TxnOp,
@@ -13,12 +8,13 @@ use etcd_client::{
 use tokio::time::sleep;
 
 use super::members::{Cluster, Setup};
-use testkit::{disk::Disk, http};
+use testkit::{
+    disk::Disk,
+    http,
+    wait::{expect, until},
+};
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-
-/// Timeout for conditions that must eventually hold, such as the detection of a full disk.
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[track_caller]
 fn assert_no_space<T: std::fmt::Debug>(result: Result<T, Error>) {
@@ -32,11 +28,11 @@ async fn alarms(client: &mut Client) -> Vec<(u64, AlarmType)> {
 }
 
 async fn wait_alarms(client: &mut Client, count: usize) {
-    let start = Instant::now();
-    while alarms(client).await.len() != count {
-        assert!(start.elapsed() < TIMEOUT, "expected {count} alarms within {TIMEOUT:?}");
-        sleep(Duration::from_millis(20)).await;
-    }
+    until(&format!("{count} alarms"), async || {
+        let alarms = alarms(client).await;
+        expect(alarms.len() == count, format!("{alarms:?}"))
+    })
+    .await;
 }
 
 /// Puts until the quota is exceeded. Returns the number of successful puts.
@@ -151,10 +147,10 @@ async fn serves_during_defragmentation() {
     compact(&mut client).await;
     let before = client.status().await.unwrap();
     // On a busy machine, a defragmentation can end before the first write.
-    let start = Instant::now();
-    while !writes_during_defragmentation(&cluster).await {
-        assert!(start.elapsed() < TIMEOUT, "no write completed during a defragmentation");
-    }
+    until("a write during a defragmentation", async || {
+        expect(writes_during_defragmentation(&cluster).await, "none has completed")
+    })
+    .await;
     let after = client.status().await.unwrap();
     assert!(after.db_size() < before.db_size() / 5, "{before:?} {after:?}");
     for line in ["starting defragment", "finished defragmenting directory", "finished defragment"] {
@@ -220,8 +216,12 @@ async fn full_disk_raises_alarm_without_crash() {
     for round in 0..200 {
         client.put(format!("key{round}"), vec![round as u8; 10_000], None).await.unwrap();
     }
-    // Wait for one disk check, which creates the reserve file.
-    sleep(Duration::from_secs(1)).await;
+    // The first disk check creates it.
+    let reserve = cluster.data_dir(0).join("member/reserve");
+    until("the reserve", async || {
+        expect(reserve.metadata().is_ok_and(|file| file.len() > 0), "none")
+    })
+    .await;
     let filler = disk.path().join("filler");
     let path = filler.clone();
     tokio::task::spawn_blocking(move || fill_disk(&path)).await.unwrap();

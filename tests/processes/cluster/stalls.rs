@@ -9,14 +9,12 @@ use tokio_util::task::AbortOnDropHandle;
 use testkit::{
     machine::skip,
     members::{Cluster, Setup},
+    wait::DEADLINE,
 };
 
 const TTL_SECS: i64 = 4;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Much shorter than the stall, which lasts until the member is killed.
-const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts 3 members that permanently stall apply on a put of `stall-apply`, and log syncs on a put
 /// of `stall-sync`. Returns `None` without failpoints.
@@ -24,7 +22,7 @@ async fn stalling() -> Option<Cluster> {
     let mut setup = Setup::new(3);
     setup.environment.push(("FAILPOINTS".into(), "apply-stalled=pause;sync-stalled=pause".into()));
     let cluster = setup.start().await;
-    if !cluster.log(0).contains("failpoint enabled") {
+    if !cluster.startup_log(0).await.contains("failpoint enabled") {
         skip("the server under test has no failpoints");
         return None;
     }
@@ -71,7 +69,7 @@ async fn renew_during_stall(mut client: Client, trigger: &'static str, pause: Du
     while Instant::now() < deadline {
         sleep(pause).await;
         keeper.keep_alive().await.unwrap();
-        let resp = timeout(RPC_TIMEOUT, responses.message()).await.expect("timed out");
+        let resp = timeout(DEADLINE, responses.message()).await.expect("timed out");
         assert_eq!(resp.unwrap().unwrap().ttl(), TTL_SECS);
     }
     stall.await.unwrap()
@@ -137,7 +135,7 @@ async fn stalled_leader_does_not_renew_revoked_lease() {
 
     follower.put("stall-apply", "", None).await.unwrap();
     follower.lease_revoke(revoked).await.unwrap();
-    let renewed = timeout(RPC_TIMEOUT, follower.lease_keep_alive(revoked)).await;
+    let renewed = timeout(DEADLINE, follower.lease_keep_alive(revoked)).await;
     assert!(!matches!(renewed, Ok(Ok(_))), "the revoked lease was renewed");
-    timeout(RPC_TIMEOUT, follower.lease_keep_alive(live)).await.expect("timed out").unwrap();
+    timeout(DEADLINE, follower.lease_keep_alive(live)).await.expect("timed out").unwrap();
 }

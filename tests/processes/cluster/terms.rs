@@ -1,14 +1,13 @@
 //! Tests that response headers carry the term of the applied state. Patroni uses it to detect stale
 //! members.
 
-use std::time::{Duration, Instant};
-
 use etcd_client::{Client, GetOptions, Txn, TxnOp};
-use tokio::time::sleep;
 
-use testkit::{machine::skip, members::Cluster};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use testkit::{
+    machine::skip,
+    members::Cluster,
+    wait::{expect, until},
+};
 
 /// Reads `primary` serializably. Returns its value, and the header terms of a range and a
 /// transaction.
@@ -27,7 +26,7 @@ async fn stale_read_carries_applied_term() {
     cluster.stop(slow).await;
     cluster.set_environment(&[("FAILPOINTS", "apply-stalled=pause")]);
     cluster.restart(&[slow]).await.unwrap();
-    if !cluster.log(slow).contains("failpoint enabled") {
+    if !cluster.startup_log(slow).await.contains("failpoint enabled") {
         return skip("the server under test has no failpoints");
     }
     let mut lagging = cluster.client(slow).await;
@@ -44,11 +43,11 @@ async fn stale_read_carries_applied_term() {
     let new_term = second.put("x", "", None).await.unwrap().header().unwrap().raft_term();
     assert!(new_term > old_term);
 
-    let start = Instant::now();
-    while lagging.status().await.unwrap().raft_term() < new_term {
-        assert!(start.elapsed() < TIMEOUT, "member did not reach term {new_term}");
-        sleep(Duration::from_millis(20)).await;
-    }
+    until(&format!("term {new_term}"), async || {
+        let term = lagging.status().await.unwrap().raft_term();
+        expect(term >= new_term, term)
+    })
+    .await;
     assert_eq!(read_locally(&mut lagging).await, ("db1".to_owned(), [old_term; 2]));
     let (value, terms) = read_locally(&mut second).await;
     assert!(value == "db2" && terms.iter().all(|term| *term >= new_term), "{value} in {terms:?}");

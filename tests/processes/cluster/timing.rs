@@ -1,20 +1,13 @@
 //! Tests of changing the election timing of a running cluster under load.
 
-use std::time::{Duration, Instant};
-
 use etcd_client::GetOptions;
-use tokio::time::sleep;
 
 use testkit::{
     http,
     members::{Cluster, Setup},
     steady_load::Writer,
+    wait::{expect, until},
 };
-
-/// Ample time for the members to agree and switch one at a time.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-const POLL: Duration = Duration::from_millis(50);
 
 const ELECTION: &str = "orrery_election_timeout_seconds";
 const CHANGES: &str = "orrery_timing_changes_total";
@@ -28,18 +21,14 @@ async fn metric(cluster: &Cluster, i: usize, name: &str) -> f64 {
 
 /// Waits until the members use the expected election timeouts, in seconds.
 async fn wait_for_timeouts(cluster: &Cluster, expected: [f64; 3]) {
-    let start = Instant::now();
-    loop {
+    until(&format!("the election timeouts {expected:?}"), async || {
         let mut actual = [0.0; 3];
         for (i, timeout) in actual.iter_mut().enumerate() {
             *timeout = metric(cluster, i, ELECTION).await;
         }
-        if actual == expected {
-            return;
-        }
-        assert!(start.elapsed() < TIMEOUT, "{actual:?} instead of {expected:?}");
-        sleep(POLL).await;
-    }
+        expect(actual == expected, format!("{actual:?}"))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use testkit::members::client;
+use testkit::{members::client, wait::DEADLINE};
 
 /// Prefix of all keys in the workload.
 pub(crate) const PREFIX: &str = "writes/";
@@ -30,12 +30,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Backoff after a failed request.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-
-/// Time allowed for writes to resume after a fault that leaves a quorum.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Time allowed for watchers to catch up after the last write.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A change to one key, as acknowledged to a writer or seen by a watcher.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,8 +115,8 @@ impl Traffic {
         let target = self.progress.acknowledged.load(SeqCst) + count;
         let start = Instant::now();
         while self.progress.acknowledged.load(SeqCst) < target {
-            if start.elapsed() > RECOVERY_TIMEOUT {
-                return Err(format!("fewer than {count} writes in {RECOVERY_TIMEOUT:?}"));
+            if start.elapsed() > DEADLINE {
+                return Err(format!("fewer than {count} writes in {DEADLINE:?}"));
             }
             sleep(Duration::from_millis(5)).await;
         }
@@ -149,11 +143,11 @@ impl Traffic {
         record.last_revision = last.write_until_acknowledged(&self.endpoints).await;
         record.acknowledged.append(&mut last.record.acknowledged);
         self.last_revision.send_replace(record.last_revision);
-        while let Ok(Some(seen)) = timeout(WATCH_TIMEOUT, self.watchers.join_next()).await {
+        while let Ok(Some(seen)) = timeout(DEADLINE, self.watchers.join_next()).await {
             record.watched.push(seen.expect("watcher panicked"));
         }
         for _ in 0..self.watchers.len() {
-            record.violations.push(format!("watcher still behind after {WATCH_TIMEOUT:?}"));
+            record.violations.push(format!("watcher still behind after {DEADLINE:?}"));
         }
         record
     }

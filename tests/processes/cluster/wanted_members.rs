@@ -9,7 +9,7 @@ const NOT_WANTED: &str = "removed from the cluster: this member is not wanted";
 
 /// Returns the format that member `i` requires of a binary.
 fn stored_format(listed: &Listed, i: usize) -> u64 {
-    let text = fs::read(listed.cluster.data_dir(i).join("orrery.json")).unwrap();
+    let text = fs::read(listed.cluster.data_dir(i).join("member/orrery.json")).unwrap();
     serde_json::from_slice::<serde_json::Value>(&text).unwrap()["format"].as_u64().unwrap()
 }
 
@@ -33,7 +33,7 @@ async fn shrinks_to_one_follower_and_grows_again_under_writes() {
         listed.cluster.spawn(other);
         listed.wait_reason(leader, NOT_WANTED).await;
         listed.wait_reason(other, NOT_WANTED).await;
-        assert!(listed.cluster.data_dir(leader).join("state").exists());
+        assert!(listed.cluster.data_dir(leader).join("member/state").exists());
 
         listed.succeeds("members set m0,m1,m2").await;
         listed.wait_voters(&[0, 1, 2]).await;

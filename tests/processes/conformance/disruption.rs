@@ -68,9 +68,9 @@ impl Nemesis {
         Nemesis { cluster, target, rng, stats }
     }
 
-    /// Returns the number of snapshots that the target installed.
-    pub(crate) fn snapshots(&self) -> usize {
-        self.cluster.log(self.target).matches("installed a snapshot").count()
+    /// Waits until the target has installed a snapshot.
+    pub(crate) async fn wait_snapshot(&self) {
+        self.cluster.wait_log(self.target, "installed a snapshot").await;
     }
 
     fn channel(&self, member: usize) -> Channel {

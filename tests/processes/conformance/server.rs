@@ -32,9 +32,7 @@ use super::{
     response::{self, Formatter, Lines},
     watch_stream::{WatchStream, stream_closed},
 };
-
-/// Timeout for an expected response.
-const TIMEOUT: Duration = Duration::from_secs(10);
+use testkit::wait::DEADLINE;
 
 /// Time to wait when checking that nothing arrives.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
@@ -149,8 +147,8 @@ impl Server {
     }
 
     pub(crate) async fn execute(&mut self, request: Request) -> Lines {
-        let result = timeout(TIMEOUT, self.dispatch(request)).await;
-        match result.unwrap_or(Ok(vec![format!("timed out after {TIMEOUT:?}")])) {
+        let result = timeout(DEADLINE, self.dispatch(request)).await;
+        match result.unwrap_or(Ok(vec![format!("timed out after {DEADLINE:?}")])) {
             Ok(lines) => lines,
             Err(status) => response::error(&status),
         }

@@ -3,8 +3,8 @@
 use etcd_client::{AlarmAction, AlarmType, CompactionOptions};
 use tokio::time::timeout;
 
-use super::member::{Fault, Member, TIMEOUT};
-use crate::cluster::listed::until;
+use super::member::{Fault, Member};
+use testkit::wait::{DEADLINE, until};
 
 const VALUE_BYTES: usize = 1 << 20;
 
@@ -30,8 +30,8 @@ async fn rejects_writes_at_the_quota(fault: Fault, cause: &str) {
     let mut client = member.cluster.client(0).await;
     member.inject(fault);
     let physical = Some(CompactionOptions::new().with_physical());
-    let compact = timeout(TIMEOUT, client.compact(member.put(1).await.unwrap(), physical)).await;
-    let defragment = timeout(TIMEOUT, client.defragment()).await;
+    let compact = timeout(DEADLINE, client.compact(member.put(1).await.unwrap(), physical)).await;
+    let defragment = timeout(DEADLINE, client.defragment()).await;
     let fill = async {
         for _ in 0..20 {
             client.compact(member.put(VALUE_BYTES).await?, None).await.unwrap();

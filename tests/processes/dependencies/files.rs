@@ -3,8 +3,7 @@
 use std::fs;
 
 use super::member::{Fault, Member};
-use crate::cluster::listed::until;
-use testkit::{machine::resident_bytes, members::Setup};
+use testkit::{machine::resident_bytes, members::Setup, wait::until};
 
 /// Checks that the member serves, names the dependency, and stops in order during `fault`.
 async fn tolerates(mut member: Member, fault: Fault, expected: &[&str]) -> Member {

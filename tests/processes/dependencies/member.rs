@@ -1,6 +1,6 @@
 //! A single member that runs with the preload library `faults.c`.
 
-use std::{fs, os::unix::fs::symlink, path::PathBuf, time::Duration};
+use std::{fs, os::unix::fs::symlink, path::PathBuf};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -9,14 +9,11 @@ use nix::{
 use tempfile::TempDir;
 use tokio::{process::Command, time::timeout};
 
-use crate::cluster::listed::until;
 use testkit::{
     members::{Cluster, Setup},
     tool,
+    wait::{DEADLINE, until},
 };
-
-/// Time after which a request counts as hung.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fault {
@@ -106,18 +103,16 @@ impl Member {
 
     /// Waits for a line of output that contains `text`, and returns it.
     pub(super) async fn logs(&self, text: &str) -> String {
-        until(text, async || {
-            let log = self.cluster.log(0);
-            log.lines().find(|line| line.contains(text)).map(str::to_owned).ok_or(log)
-        })
-        .await
+        let log = self.cluster.wait_log_until(0, text, |log| find_line(log, text).is_some()).await;
+        find_line(&log, text).unwrap().to_owned()
     }
 
     /// Writes a value of `bytes` that cannot be compressed, and returns its revision.
     pub(super) async fn put(&self, bytes: usize) -> Result<i64, String> {
         let (mut client, mut value) = (self.cluster.client(0).await, vec![0_u8; bytes]);
         rand::fill(&mut value[..]);
-        let put = timeout(TIMEOUT, client.put("some-key", value, None)).await.expect("a put hangs");
+        let put =
+            timeout(DEADLINE, client.put("some-key", value, None)).await.expect("a put hangs");
         put.map(|put| put.header().unwrap().revision()).map_err(|error| error.to_string())
     }
 
@@ -146,4 +141,9 @@ impl Member {
         assert_eq!(self.cluster.wait_exit(0).await.code(), Some(1));
         line
     }
+}
+
+/// Returns the first complete line of `log` that contains `text`.
+fn find_line<'a>(log: &'a str, text: &str) -> Option<&'a str> {
+    log.split_inclusive('\n').find(|line| line.contains(text))?.strip_suffix('\n')
 }

@@ -8,9 +8,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::member::{Fault, Member, TIMEOUT};
-use crate::cluster::listed::until;
-use testkit::members::Cluster;
+use super::member::{Fault, Member};
+use testkit::{
+    members::Cluster,
+    wait::{DEADLINE, until},
+};
 
 #[tokio::test]
 async fn hung_lookup_holds_one_thread() {
@@ -61,7 +63,7 @@ async fn stops_while_a_hung_kms_plugin_delays_the_start() {
     let mut member = Member::prepare("no file", &["--encryption-kms=unix://DIR/kms"]);
     let plugin = UnixListener::bind(member.dir.path().join("kms")).unwrap();
     member.cluster.spawn(0);
-    let _connection = timeout(TIMEOUT, plugin.accept()).await.unwrap().unwrap();
+    let _connection = timeout(DEADLINE, plugin.accept()).await.unwrap().unwrap();
     member.stops().await;
 }
 

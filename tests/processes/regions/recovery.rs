@@ -1,10 +1,7 @@
 //! Tests of forced recovery after permanent quorum loss. One survivor becomes a new cluster, and
 //! the other members are rejected until they rejoin.
 
-use std::{
-    process::{Command, Stdio},
-    time::Instant,
-};
+use std::process::{Command, Stdio};
 
 use base::proto::{
     etcdserverpb::{
@@ -15,15 +12,16 @@ use base::proto::{
 };
 use futures::{StreamExt, stream};
 use tempfile::TempDir;
-use tokio::time::sleep;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::regions::{
-    EAST, JAPAN, POLL, TIMEOUT, WEST, Writer, eligibility::pin_leader, enable_auth, keys,
-    priorities, regions, run_err, setup, start_three, tool, tool_at, wait_for, wait_leader_in,
-    wait_published,
+    EAST, JAPAN, WEST, Writer, eligibility::pin_leader, enable_auth, keys, priorities, regions,
+    run_err, setup, start_three, tool, tool_at, wait_for, wait_leader_in, wait_published,
 };
-use testkit::members::Cluster;
+use testkit::{
+    members::Cluster,
+    wait::{expect, until, until_blocking},
+};
 
 const EVICTED: &str = "the cluster lost quorum and was recovered by force without this member";
 
@@ -69,10 +67,7 @@ async fn put(cluster: &Cluster, i: usize) -> (i64, u64) {
 
 /// Writes a key, retrying across leader changes.
 pub(crate) async fn wait_writable(cluster: &Cluster, i: usize) {
-    let start = Instant::now();
-    while cluster.client(i).await.put("k", "v", None).await.is_err() {
-        assert!(start.elapsed() < TIMEOUT, "no leader");
-    }
+    until("a write", async || cluster.client(i).await.put("k", "v", None).await).await;
 }
 
 async fn wait_leaderless(cluster: &Cluster, i: usize) {
@@ -85,9 +80,7 @@ async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
     let mut cluster = start_three().await;
     let (_, old_cluster) = put(&cluster, 2).await;
     let writer = Writer::start(cluster.client(0).await, "w");
-    while keys(&cluster, 2).await.len() < 100 {
-        sleep(POLL).await;
-    }
+    until("100 keys", async || expect(keys(&cluster, 2).await.len() >= 100, "fewer")).await;
     let before = keys(&cluster, 2).await;
     let token = read(&cluster, 2, None).await.unwrap();
     let seen: i64 = token.rsplit(':').next().unwrap().parse().unwrap();
@@ -162,10 +155,9 @@ fn check_live_member_blocks_recovery(cluster: &Cluster) {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let start = Instant::now();
-    while !tool_at(&url, &["list"]).status.success() {
-        assert!(start.elapsed() < TIMEOUT, "stand-in did not start");
-    }
+    until_blocking("the stand-in", || {
+        expect(tool_at(&url, &["list"]).status.success(), "no reply")
+    });
     let output = tool_at(&cluster.endpoint(2), &["force-recover", "--accept-data-loss"]);
     stand_in.kill().unwrap();
     stand_in.wait().unwrap();
@@ -198,20 +190,14 @@ async fn rejoin(cluster: &mut Cluster, stored: &[u64]) {
     for (joined, i) in [(1, 0), (2, 1)] {
         cluster.wipe(i);
         // Rejected until the previous member has been connected for a while.
-        let start = Instant::now();
-        while let Err(err) = survivor.member_add([cluster.peer_url(i)], None).await {
-            assert!(start.elapsed() < TIMEOUT, "{err}");
-            sleep(POLL).await;
-        }
+        until("the addition", async || survivor.member_add([cluster.peer_url(i)], None).await)
+            .await;
         cluster.mark_joining(i);
         cluster.restart(&[i]).await.unwrap();
         assert_eq!(keys(cluster, i).await, stored);
         // The Raft configuration trails the member list. The new member votes only once promoted.
-        let start = Instant::now();
-        while cluster.log(2).matches("Some(Promote(").count() < joined {
-            assert!(start.elapsed() < TIMEOUT, "m{i} does not vote");
-            sleep(POLL).await;
-        }
+        let is_promoted = |log: &str| log.matches("Some(Promote(").count() >= joined;
+        cluster.wait_log_until(2, "the promotion", is_promoted).await;
     }
     // Any two members form a quorum again.
     cluster.kill(&[2]);
@@ -277,16 +263,14 @@ async fn recovery_picks_freshest_survivor_and_requires_root() {
     cluster.kill(&[0, 1]);
     cluster.spawn(3);
     // Wait until both survivors see each other and no leader.
-    let (start, dry_run) = (Instant::now(), ["force-recover", "--user", "root:p"]);
+    let dry_run = ["force-recover", "--user", "root:p"];
     let expected = b"Error: nothing was changed; --accept-data-loss makes m2";
     for i in [2, 3] {
-        loop {
+        until("the dry run", async || {
             let out = tool_at(&cluster.endpoint(i), &dry_run).stderr;
-            if out.starts_with(expected) {
-                break;
-            }
-            assert!(start.elapsed() < TIMEOUT, "m{i}: {}", String::from_utf8_lossy(&out));
-        }
+            expect(out.starts_with(expected), String::from_utf8_lossy(&out))
+        })
+        .await;
     }
 
     #[track_caller]

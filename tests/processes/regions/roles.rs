@@ -1,17 +1,14 @@
 //! Tests of read replicas (`--role=read`).
 
-use std::time::Instant;
-
-use base::proto::region::{RegionsShowRequest, RegionsShowResponse, Role};
+use base::proto::region::{RegionsShowResponse, Role};
 use etcd_client::{
     EventType, GetOptions, LeaseTimeToLiveOptions, MemberAddOptions, PutOptions, WatchOptions,
     WatchStream,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::{
-    ELECTION, POLL, REGIONS, TIMEOUT, members::Cluster, regions, setup, tool_at, wait_for,
-};
+use super::{REGIONS, members::Cluster, regions, setup, tool_at, wait_for};
+use testkit::wait::{DEADLINE, expect, until};
 
 const WESTUS: &str = "westus";
 
@@ -26,22 +23,16 @@ async fn join(cluster: &mut Cluster, learner: bool) -> (usize, u64) {
 /// Adds a member and returns its ID.
 async fn add(cluster: &Cluster, peer_url: String, learner: bool) -> u64 {
     let options = learner.then(|| MemberAddOptions::new().with_is_learner());
-    let start = Instant::now();
-    loop {
-        // A cluster counts as healthy only after a few seconds.
-        let mut client = cluster.client(0).await;
-        match client.member_add([peer_url.clone()], options.clone()).await {
-            Ok(added) => return added.member().unwrap().id(),
-            Err(error) => assert!(start.elapsed() < TIMEOUT, "not added: {error}"),
-        }
-        sleep(POLL).await;
-    }
+    // A cluster counts as healthy only after a few seconds.
+    let add =
+        async || cluster.client(0).await.member_add([peer_url.clone()], options.clone()).await;
+    until("the addition", add).await.member().unwrap().id()
 }
 
 /// Returns the value of the next put event.
 async fn next_value(stream: &mut WatchStream) -> String {
     loop {
-        let response = timeout(TIMEOUT, stream.message()).await.expect("timed out");
+        let response = timeout(DEADLINE, stream.message()).await.expect("timed out");
         let response = response.unwrap().expect("stream closed");
         assert!(!response.canceled(), "{response:?}");
         if let Some(event) = response.events().first() {
@@ -100,19 +91,14 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
     cluster.resume(&[0, 1, 2]);
     wait_for(&mut local, "there is a leader", |s| s.leader != 0).await;
     // A resumed leader may only now learn that it has been replaced.
-    let start = Instant::now();
-    while let Err(error) = cluster.client(2).await.put("k", "4", None).await {
-        assert!(start.elapsed() < TIMEOUT, "{error}");
-    }
+    until("a write", async || cluster.client(2).await.put("k", "4", None).await).await;
     assert_eq!(next_value(&mut watch).await, "4");
 
     // One voter and a replica are not a quorum of 3 voters.
     cluster.kill(&[0, 1]);
     wait_for(&mut local, "there is no leader", |s| s.leader == 0).await;
-    // The only way to show that no election happens is to wait longer than one takes.
-    sleep(ELECTION * 6).await;
-    let now = local.show(RegionsShowRequest {}).await.unwrap().into_inner();
-    assert_eq!(now.leader, 0);
+    // The member waits for a leader until its request timeout, so any election would end the wait.
+    assert!(cluster.client(2).await.put("k", "5", None).await.is_err(), "a write without a quorum");
     assert_eq!(client.get("k", stale()).await.unwrap().kvs()[0].value_str().unwrap(), "4");
     cluster.kill(&[2]);
     recover_from_replica(&mut cluster, reader).await;
@@ -129,14 +115,11 @@ async fn recover_from_replica(cluster: &mut Cluster, reader: usize) {
     cluster.stop(reader).await;
     cluster.set_member_flags(reader, &["--region=westus", "--role=voter"]);
     cluster.spawn(reader);
-    let start = Instant::now();
-    loop {
+    until("the recovery", async || {
         let out = recover(cluster);
-        if out.contains("is serving as a single-member cluster: ") {
-            break;
-        }
-        assert!(start.elapsed() < TIMEOUT, "{out}");
-    }
+        expect(out.contains("is serving as a single-member cluster: "), out)
+    })
+    .await;
     let read = cluster.client(reader).await.get("k", None).await.unwrap();
     assert_eq!(read.kvs()[0].value_str().unwrap(), "4");
 }

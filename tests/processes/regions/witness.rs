@@ -1,21 +1,18 @@
 //! Tests with two data voters and a witness, each in its own region.
 
-use std::time::Instant;
-
 use base::proto::region::{RegionsShowResponse, Role};
 use etcd_client::Client;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     task::JoinSet,
-    time::sleep,
 };
 
 use super::{
-    EAST, JAPAN, POLL, REGIONS, TIMEOUT, WEST, configure, fail_over, members::Cluster, priorities,
-    regions, retry_change, setup, wait_for, wait_leader_in, wait_published,
+    EAST, JAPAN, REGIONS, WEST, configure, fail_over, members::Cluster, priorities, regions,
+    retry_change, setup, wait_for, wait_leader_in, wait_published,
 };
-use crate::cluster::listed::until;
+use testkit::wait::until;
 
 const WITNESS: usize = 2;
 
@@ -89,15 +86,14 @@ async fn witness_catches_up_lagging_voter_after_leader_loss() {
     client.put("last", "after", None).await.unwrap();
     // The witness campaigns because the voter lacks entries, or because both know that the leader
     // is gone. With a slow disk, it may not see the voter take over.
-    let since = Instant::now();
     let campaigned = ["campaigning to replicate entries", "starting fast election"];
     let transferred =
         ["transferred leadership", "failed to transfer leadership", "leadership transfer stalled"];
-    let logged_any = |msgs: &[&str]| msgs.iter().any(|msg| cluster.log(WITNESS).contains(msg));
-    while !(logged_any(&campaigned) && logged_any(&transferred)) {
-        assert!(since.elapsed() < TIMEOUT, "{}", cluster.log(WITNESS));
-        sleep(POLL).await;
-    }
+    let has_both = |log: &str| {
+        let has_any = |messages: &[&str]| messages.iter().any(|message| log.contains(message));
+        has_any(&campaigned) && has_any(&transferred)
+    };
+    cluster.wait_log_until(WITNESS, "a campaign and a transfer", has_both).await;
 
     cluster.restart(&[0]).await.unwrap();
     fail_over(&mut west, EAST).await;
@@ -139,7 +135,6 @@ async fn witness_rejects_clients_but_serves_status() {
         ("/metrics", "200 OK", "etcd_server_has_leader 1"),
         ("/readyz", "503", "[-]non_learner failed: a witness serves no clients"),
     ] {
-        // Bootstrap can take a second election, after which a member is briefly unhealthy.
         until(path, async || {
             let resp = http_get(&cluster, WITNESS, path).await;
             let is_expected = resp.starts_with(&format!("HTTP/1.1 {status}")) && resp.contains(msg);

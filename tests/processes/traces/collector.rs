@@ -4,7 +4,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
 };
 
 use opentelemetry_proto::tonic::{
@@ -15,13 +14,9 @@ use opentelemetry_proto::tonic::{
     common::v1::{AnyValue, KeyValue, any_value},
     trace::v1::{Span, span::SpanKind},
 };
-use tokio::{net::TcpListener, time::sleep};
+use testkit::wait::until;
+use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, transport::server::TcpIncoming};
-
-/// Time allowed for a span to arrive on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-const POLL: Duration = Duration::from_millis(5);
 
 /// A received span with its member's resource attributes.
 #[derive(Clone, Debug)]
@@ -140,15 +135,12 @@ impl Collector {
         label: String,
         pred: impl Fn(&SpanData) -> bool,
     ) -> SpanData {
-        let start = Instant::now();
-        while start.elapsed() < TIMEOUT {
-            if let Some(span) = self.all().into_iter().find(&pred) {
-                return span;
-            }
-            sleep(POLL).await;
-        }
-        let names: Vec<String> =
-            self.all().iter().map(|s| format!("{} at {}", s.name(), s.member())).collect();
-        panic!("no span {label}; received {}", names.join(", "));
+        until(&format!("a span {label}"), async || {
+            let all = self.all();
+            let names =
+                Vec::from_iter(all.iter().map(|s| format!("{} at {}", s.name(), s.member())));
+            all.into_iter().find(&pred).ok_or_else(|| format!("received {}", names.join(", ")))
+        })
+        .await
     }
 }

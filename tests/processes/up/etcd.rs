@@ -10,13 +10,10 @@ use std::{
 
 use serde_json::json;
 use tempfile::TempDir;
-use testkit::machine::skip;
+use testkit::{machine::skip, wait::until_blocking};
 
 const REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
 const ROUND_TRIPS: [[u64; 3]; 3] = [[1, 84, 158], [84, 1, 226], [158, 226, 1]];
-
-/// Time allowed for the cluster to form on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the binary `name` from the directory of `$ETCD` or of the cached etcd.
 pub(crate) fn find_binary(name: &str) -> Option<PathBuf> {
@@ -143,12 +140,9 @@ fn etcd_forms_cluster_over_emulated_wan() {
         let output = command.output().unwrap();
         output.status.success().then(|| start.elapsed())
     };
-    let deadline = Instant::now() + TIMEOUT;
+    let log = || std::fs::read_to_string(dir.path().join("eastus-0.log")).unwrap();
     for port in clients {
-        while put(port).is_none() {
-            let log = || std::fs::read_to_string(dir.path().join("eastus-0.log")).unwrap();
-            assert!(Instant::now() < deadline, "no write through {port}: {}", log());
-        }
+        until_blocking(&format!("a write through {port}"), || put(port).ok_or_else(log));
     }
     // In any region, the leader's nearest follower is at least an 84 ms round trip away.
     for port in clients {

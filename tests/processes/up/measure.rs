@@ -3,7 +3,6 @@
 use std::{
     io::{BufRead, BufReader, Lines},
     process::{Child, ChildStdout, Command, Stdio},
-    time::Duration,
 };
 
 use nix::{
@@ -12,7 +11,7 @@ use nix::{
 };
 use serde_json::Value;
 
-use super::{Cluster, command, etcd, is_running, orrery, text};
+use super::{Cluster, command, etcd, is_running, orrery, text, wait_exit};
 
 /// Nearby regions, to keep the tests fast.
 const REGIONS: [&str; 2] = ["--regions", "eastus,eastus2,centralus"];
@@ -110,9 +109,7 @@ fn undoes_fault_after_injector_is_killed() {
     let (mut child, mut out) = inject(&cluster, &["kill", "eastus2-0"]);
     let wan = cluster.processes()["wan"];
     kill(Pid::from_raw(wan), Signal::SIGKILL).unwrap();
-    while is_running(wan) {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_exit(wan);
     kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM).unwrap();
     assert!(out.next().unwrap().unwrap().contains("undone"));
     assert!(child.wait().unwrap().success());
@@ -129,9 +126,7 @@ fn up_undoes_orphaned_fault() {
     let processes = cluster.processes();
     let chaos = processes.iter().find(|(name, _)| name.starts_with("chaos-")).unwrap();
     kill(Pid::from_raw(*chaos.1), Signal::SIGKILL).unwrap();
-    while is_running(*chaos.1) {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_exit(*chaos.1);
     cluster.run(&["up"]);
     cluster.assert_healthy();
 }

@@ -1,19 +1,12 @@
 //! Tests `orrery up` after a forced recovery.
 
-use std::{
-    thread::sleep,
-    time::{Duration, Instant},
-};
-
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 
-use super::{Cluster, REGIONS, is_running, orrery};
-
-/// Allows for an election on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use super::{Cluster, REGIONS, is_running, orrery, wait_exit};
+use testkit::wait::{expect, until_blocking};
 
 /// Two of three regions are lost, and the third is force-recovered.
 #[test]
@@ -24,16 +17,12 @@ fn evicted_members_rejoin() {
     for name in lost {
         kill(Pid::from_raw(before[name]), Signal::SIGKILL).unwrap();
     }
-    while lost.iter().any(|name| is_running(before[*name])) {
-        sleep(Duration::from_millis(5));
-    }
+    lost.iter().for_each(|name| wait_exit(before[*name]));
     // Rejected until the survivor detects the loss of the leader.
-    let start = Instant::now();
-    let recover = ["region", "force-recover", "--accept-data-loss"];
-    while !orrery(cluster.dir.path(), &recover).status.success() {
-        assert!(start.elapsed() < TIMEOUT, "{:?}", orrery(cluster.dir.path(), &recover));
-        sleep(Duration::from_millis(100));
-    }
+    until_blocking("the recovery", || {
+        let output = orrery(cluster.dir.path(), &["region", "force-recover", "--accept-data-loss"]);
+        expect(output.status.success(), format!("{output:?}"))
+    });
     // Eviction must be detected from disk, with no member running.
     cluster.run(&["down", "--keep-data"]);
     cluster.run(&["up"]);

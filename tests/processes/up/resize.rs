@@ -17,9 +17,7 @@ use nix::{
 use tokio::{runtime::Runtime, task::JoinHandle};
 
 use super::{Cluster, command, is_running, orrery, text};
-
-/// Total retry time for one write, allowing for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use testkit::wait::{DEADLINE, until_blocking};
 
 /// Timeout for one attempt.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,7 +84,7 @@ async fn write(cluster: Arc<Cluster>, stop: Arc<AtomicBool>, written: Arc<Atomic
                 }
                 client = None;
             }
-            assert!(start.elapsed() < TIMEOUT, "{key} not written within {TIMEOUT:?}");
+            assert!(start.elapsed() < DEADLINE, "{key} was not written");
         }
         written.fetch_add(1, Relaxed);
         slowest = slowest.max(start.elapsed());
@@ -106,10 +104,10 @@ fn grows_to_five_and_shrinks_under_load() {
 
     let five = ["up", "--regions", "eastus,eastus2,centralus,westus2,northeurope"];
     let mut killed = command(cluster.dir.path(), &five).stderr(Stdio::null()).spawn().unwrap();
-    while !cluster.path("data/westus2-0").exists() {
+    until_blocking("the first new member", || {
         assert!(killed.try_wait().unwrap().is_none(), "orrery up exited early");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+        cluster.path("data/westus2-0").metadata()
+    });
     killed.kill().unwrap();
     killed.wait().unwrap();
     cluster.run(&["up"]);

@@ -1,6 +1,6 @@
 //! `orrery status` names each fault of `orrery chaos` on its first screen.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -8,7 +8,10 @@ use nix::{
 };
 
 use super::{Cluster, measure::inject, orrery, text};
-use testkit::machine::announce;
+use testkit::{
+    machine::announce,
+    wait::{expect, until_blocking},
+};
 
 /// Each fault, and the words that name it.
 const FAULTS: [(&str, &str); 8] = [
@@ -26,17 +29,16 @@ const FAULTS: [(&str, &str); 8] = [
 /// does, so the number of runs is reported.
 fn wait_for(cluster: &Cluster, codes: &[i32], expected: &str) -> String {
     let start = Instant::now();
-    for runs in 1.. {
+    let mut runs = 0;
+    until_blocking(expected, || {
+        runs += 1;
         let output = orrery(cluster.dir.path(), &["status"]);
         let screen = text(&output.stdout);
         assert!(screen.lines().count() <= 24, "{screen}");
         let has_text = screen.split_whitespace().collect::<Vec<_>>().join(" ").contains(expected);
-        if has_text && codes.contains(&output.status.code().unwrap()) {
-            return format!("run {runs}, after {:.1?}", start.elapsed());
-        }
-        assert!(start.elapsed() < Duration::from_mins(1), "{expected:?} is not in:\n{screen}");
-    }
-    unreachable!()
+        expect(has_text && codes.contains(&output.status.code().unwrap()), screen)
+    });
+    format!("run {runs}, after {:.1?}", start.elapsed())
 }
 
 #[test]

@@ -162,6 +162,8 @@ fn options(index: usize, disk: &mut Disk) -> Options {
         log: log_options(),
         files: Arc::new(disk.files.clone()),
         state_dir: None,
+        had_store: false,
+        is_log_converted: false,
         clocks: Arc::new(raft::SystemClocks),
         workers: Workers::Tasks(Arc::new(|_, work| drop(tokio::spawn(work)))),
         network: Arc::new(SimNetwork),

@@ -57,4 +57,7 @@ impl Clocks for SimulatedClock {
     fn error_bound(&self) -> Option<Micros> {
         self.state().bound
     }
+
+    /// The simulated daemon notices every step by itself.
+    fn note_step(&self) {}
 }

@@ -1,4 +1,4 @@
-//! Disk loss: a wiped machine rejoins the cluster as a new member.
+//! Disk loss: a machine loses some of its files, or is wiped and rejoins as a new member.
 
 use std::sync::{
     Arc,
@@ -10,10 +10,10 @@ use member::{
     Options, ServingMode,
     admin::{self, JoinPolicy},
 };
-use raft_log::FaultyFs;
+use raft_log::{FaultyFs, FileSystem, segment};
 use rand::Rng;
 
-use super::{Crash, MEMBERS, Machine, host, id};
+use super::{Crash, MEMBERS, Machine, host, id, log_options};
 
 /// Join-related flags and data directory state of a machine.
 #[derive(Clone, Default)]
@@ -44,6 +44,21 @@ impl Machine {
         std::fs::create_dir(self.state_dir()).unwrap();
         self.joining =
             JoinState { wipes: self.joining.wipes + 1, enabled: true, ..JoinState::default() };
+    }
+
+    /// Deletes up to `count` of the newest log segments of a member that is down.
+    pub(crate) fn lose_segments(&self, count: usize) {
+        let dir = log_options().dir;
+        let mut names = self.files.list(&dir).unwrap();
+        names.retain(|name| segment::parse_sequence(name).is_some());
+        names.sort();
+        names.iter().rev().take(count).for_each(|name| self.files.remove(&dir.join(name)).unwrap());
+    }
+
+    /// Deletes the store of a member that is down.
+    pub(crate) fn lose_store(&self) {
+        std::fs::remove_dir_all(self.state_dir()).unwrap();
+        std::fs::create_dir(self.state_dir()).unwrap();
     }
 
     /// Returns whether the member has joined and is not a learner.

@@ -1,6 +1,7 @@
 {{/*
 `helm upgrade --reuse-values` keeps the defaults of the installed chart. Values that chart 0.2.0 lacks may therefore
-be missing, and are read as `(.Values.auth).enabled`.
+be missing, and are read as `(.Values.auth).enabled`. Helm also deletes a key that a values file leaves empty. The
+schema therefore requires each key whose absence would not render its default.
 */}}
 
 {{/* The prefix of all resource names. It leaves room for the suffixes of pods and jobs. */}}
@@ -18,20 +19,20 @@ be missing, and are read as `(.Values.auth).enabled`.
 {{- define "orrery.selector" -}}
 {{ include "orrery.releaseSelector" . }}
 {{- if include "orrery.isSubchart" . }}
-orrery/cluster: {{ include "orrery.name" . }}
+orrery/cluster: {{ include "orrery.name" . | quote }}
 {{- end }}
 {{- end -}}
 
 {{/* The immutable selector of the StatefulSet, which also recognizes its pods by name. */}}
 {{- define "orrery.releaseSelector" -}}
 app.kubernetes.io/name: orrery
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 app.kubernetes.io/component: member
 {{- end -}}
 
 {{- define "orrery.labels" -}}
 app.kubernetes.io/name: orrery
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-._" }}
@@ -119,9 +120,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | 
 # The variables of a service named `etcd` would be taken for flags.
 enableServiceLinks: false
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
-imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-nodeSelector: {{ toJson .Values.nodeSelector }}
-tolerations: {{ toJson .Values.tolerations }}
+imagePullSecrets: {{ .Values.image.pullSecrets | default list | toJson }}
+nodeSelector: {{ .Values.nodeSelector | default dict | toJson }}
+tolerations: {{ .Values.tolerations | default list | toJson }}
 {{- end -}}
 
 {{/* The fields that all containers share. Takes the root context and the image tag. */}}
@@ -154,6 +155,6 @@ securityContext:
 {{- with include "orrery.passwordSecret" (first .) }}
 - {name: ETCDCTL_USER, value: root}
 - name: ETCDCTL_PASSWORD
-  valueFrom: {secretKeyRef: {name: {{ . }}, key: password, optional: {{ last $ }}}}
+  valueFrom: {secretKeyRef: {name: {{ quote . }}, key: password, optional: {{ last $ }}}}
 {{- end -}}
 {{- end -}}

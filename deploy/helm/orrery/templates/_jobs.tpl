@@ -16,8 +16,8 @@
 
 {{/* The metadata of a resource that precedes the others. Takes root, name, weight, onInstall and isJob. */}}
 {{- define "orrery.hookMetadata" -}}
-name: {{ .name }}
-namespace: {{ .root.Release.Namespace }}
+name: {{ quote .name }}
+namespace: {{ quote .root.Release.Namespace }}
 labels:
   {{- include "orrery.labels" .root | nindent 2 }}
   orrery/hook: {{ quote .root.Release.Name }}
@@ -70,7 +70,7 @@ account and plan of the setup job. A hook must start before the release's Config
 {{ include "orrery.pod" $root }}
 automountServiceAccountToken: {{ not (empty .account) }}
 {{- with .account }}
-serviceAccountName: {{ . }}
+serviceAccountName: {{ quote . }}
 {{- end }}
 restartPolicy: Never
 {{- range $i, $command := .steps }}
@@ -82,12 +82,12 @@ initContainers:
 {{- end }}
   - name: {{ $isLast | ternary "client" (print "step-" $i) }}
     {{- include "orrery.container" (list $root (include "orrery.jobTag" $root)) | nindent 4 }}
-    command: {{ toJson $command }}
+    {{- /* Kubernetes expands $(NAME), and reduces $$ to $. */}}
+    command: {{ toJson $command | replace "$" "$$" }}
     env:
       - {name: ETCDCTL_ENDPOINTS, value: {{ $.endpoints | default (include "orrery.endpoints" $root) | quote }}}
       {{- include "orrery.clientEnv" (list $root $optional) | nindent 6 }}
       {{- with $.plan }}
-      {{- /* Kubernetes expands $(NAME). */}}
       - {name: ORRERY_CHART_PLAN, value: {{ toJson . | replace "$" "$$" | quote }}}
       {{- end }}
     resources:
@@ -102,8 +102,8 @@ initContainers:
 {{- end }}
 volumes:
   - {name: tmp, emptyDir: {medium: Memory}}
-  - {name: config, configMap: {name: {{ include "orrery.name" $root }}, optional: {{ $optional }}}}
+  - {name: config, configMap: {name: {{ include "orrery.name" $root | quote }}, optional: {{ $optional }}}}
   {{- if $root.Values.tls.enabled }}
-  - {name: client, secret: {secretName: {{ include "orrery.tlsSecret" (list $root "client") }}, defaultMode: 288, optional: {{ $optional }}}}
+  - {name: client, secret: {secretName: {{ include "orrery.tlsSecret" (list $root "client") | quote }}, defaultMode: 288, optional: {{ $optional }}}}
   {{- end }}
 {{- end -}}

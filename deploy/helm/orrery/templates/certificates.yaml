@@ -6,7 +6,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-self-signed
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
 spec:
   selfSigned: {}
@@ -19,7 +19,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-{{ . }}-ca
-  namespace: {{ $.Release.Namespace }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "orrery.labels" $ | nindent 4 }}
 spec:
   isCA: true
@@ -34,7 +34,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-{{ . }}-ca
-  namespace: {{ $.Release.Namespace }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "orrery.labels" $ | nindent 4 }}
 spec:
   ca: {secretName: {{ $name }}-{{ . }}-ca}
@@ -46,10 +46,10 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-{{ . }}
-  namespace: {{ $.Release.Namespace }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "orrery.labels" $ | nindent 4 }}
 spec:
-  secretName: {{ include "orrery.tlsSecret" (list $ .) }}
+  secretName: {{ include "orrery.tlsSecret" (list $ .) | quote }}
   issuerRef: {{ eq . "peer" | ternary $issuers.peer $issuers.client | toJson }}
   usages: [digital signature, key encipherment, server auth, client auth]
   {{- if eq . "server" }}

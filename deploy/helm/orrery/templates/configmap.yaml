@@ -10,8 +10,8 @@ ready, which a rolling update would not.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ quote $name }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
 data:
   {{- if (.Values.multiCluster).releases }}

@@ -31,7 +31,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ include "orrery.name" . }}-members-{{ print .Release.Revision $pod | sha256sum | trunc 8 }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
 spec:
   backoffLimit: 10

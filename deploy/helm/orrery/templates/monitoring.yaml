@@ -1,4 +1,4 @@
-{{- $labels := merge (deepCopy .Values.monitoring.labels) (include "orrery.labels" . | fromYaml) }}
+{{- $labels := merge (.Values.monitoring.labels | default dict | deepCopy) (include "orrery.labels" . | fromYaml) }}
 {{- $metadata := dict "name" (include "orrery.name" .) "namespace" .Release.Namespace "labels" $labels }}
 {{- $job := printf "orrery/%s/%s" .Release.Namespace .Release.Name }}
 {{- /* An alias distinguishes the clusters of one release. */}}
@@ -31,7 +31,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $metadata.name }}-dashboard
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{ merge (dict "grafana_dashboard" "1") $labels | toJson }}
 data:
   orrery.json: {{ .Files.Get "files/dashboard.json" | quote }}

@@ -2,8 +2,8 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "orrery.name" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "orrery.name" . | quote }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1

@@ -1,8 +1,8 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ include "orrery.name" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "orrery.name" . | quote }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
-  annotations: {{ toJson .Values.serviceAccount.annotations }}
+  annotations: {{ (.Values.serviceAccount).annotations | default dict | toJson }}
 automountServiceAccountToken: false

@@ -1,10 +1,10 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "orrery.name" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "orrery.name" . | quote }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
-  annotations: {{ toJson .Values.service.annotations }}
+  annotations: {{ .Values.service.annotations | default dict | toJson }}
 spec:
   type: {{ .Values.service.type }}
   selector: {{- include "orrery.selector" . | nindent 4 }}
@@ -15,7 +15,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "orrery.name" . }}-headless
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
   {{- with (.Values.multiCluster).serviceAnnotations }}
   annotations: {{ toJson . }}

@@ -81,9 +81,9 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {{- $metadata | nindent 2 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ quote $account }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ $account }}, namespace: {{ quote .Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ quote $account }}, namespace: {{ quote .Release.Namespace }}}
 ---
 {{- $steps := list (list "orrery" "chart-job" "setup") }}
 {{ include "orrery.hookJob" (dict "root" . "purpose" "setup" "weight" -2 "onInstall" true "steps" $steps "account" $account "plan" $plan) }}

@@ -12,12 +12,12 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ quote $name }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
   {{- if include "orrery.hasSetup" . }}
   annotations:
-    orrery/settings: {{ include "orrery.record" . }}
+    orrery/settings: {{ include "orrery.record" . | quote }}
   {{- end }}
 spec:
   replicas: {{ .Values.replicas }}
@@ -31,13 +31,13 @@ spec:
       labels:
         {{- include "orrery.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      annotations: {{ .Values.podAnnotations | default dict | toJson }}
     spec:
       {{- include "orrery.pod" . | nindent 6 }}
       automountServiceAccountToken: false
-      serviceAccountName: {{ $name }}
+      serviceAccountName: {{ quote $name }}
       priorityClassName: {{ quote .Values.priorityClassName }}
-      affinity: {{ toJson .Values.affinity }}
+      affinity: {{ .Values.affinity | default dict | toJson }}
       topologySpreadConstraints:
         {{- range $key, $action := dict "topology.kubernetes.io/zone" .Values.spread.zones "kubernetes.io/hostname" .Values.spread.nodes }}
         - topologyKey: {{ $key }}
@@ -62,7 +62,7 @@ spec:
             - --quota-backend-bytes={{ int64 .Values.quotaBackendBytes }}
             - --enable-ui={{ .Values.ui }}
             {{- with .Values.autoCompactionRetention }}
-            - --auto-compaction-retention={{ . }}
+            - {{ print "--auto-compaction-retention=" . | toYaml }}
             {{- end }}
             {{- if .Values.tls.enabled }}
             - --cert-file=/tls/server/tls.crt
@@ -74,7 +74,7 @@ spec:
             - --peer-trusted-ca-file=/tls/peer/ca.crt
             - --peer-client-cert-auth=true
             # The addresses of pods change, so peers are identified by their common name.
-            - {{ include "orrery.peerNames" . | print "--peer-cert-allowed-cn=" | toYaml }}
+            - {{ include "orrery.peerNames" . | print "--peer-cert-allowed-cn=" | replace "$" "$$" | toYaml }}
             - --peer-skip-client-san-verification=true
             {{- else }}
             - --join-token-file=/join/token
@@ -103,6 +103,10 @@ spec:
             # Variables instead of flags, because images of earlier releases only warn about them.
             - {name: ETCD_MEMBERS_FILE, value: /config/members}
             - {name: ETCD_RESTORE_FILE, value: /config/restore}
+            {{- if and (not .Values.encryption.enabled) (eq .Values.encryption.with "none") }}
+            # Allows an encrypted cluster's backup to be restored in plaintext.
+            - {name: ETCD_ENCRYPT_WITH, value: none}
+            {{- end }}
             {{- with (.Values.zones).region }}
             - {name: ETCD_REGION, value: {{ quote . }}}
             - name: ETCD_ZONE
@@ -117,14 +121,14 @@ spec:
             {{- with rest $backupKeys }}
             - {name: ETCD_BACKUP_OTHER_KEY_FILES, value: "/backup-key/other-{{ join ",/backup-key/other-" . }}"}
             {{- end }}
-            - {name: ETCD_BACKUP_RETENTION_DAYS, value: {{ quote .Values.backup.retentionDays }}}
+            - {name: ETCD_BACKUP_RETENTION_DAYS, value: {{ int64 .Values.backup.retentionDays | quote }}}
             {{- end }}
             - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://{{ $host }}:2379"}
             {{- include "orrery.clientEnv" (list . true) | nindent 12 }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           {{- with .Values.backup.credentialsSecret }}
           envFrom:
-            - secretRef: {name: {{ . }}}
+            - secretRef: {name: {{ quote . }}}
           {{- end }}
           ports:
             - {name: client, containerPort: 2379}
@@ -169,10 +173,10 @@ spec:
         {{- with .Values.extraContainers }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        - {name: config, configMap: {name: {{ $name }}}}
+        - {name: config, configMap: {name: {{ quote $name }}}}
         # Mode 288 is 0440.
         {{- range $certificates }}
-        - {name: {{ . }}, secret: {secretName: {{ include "orrery.tlsSecret" (list $ .) }}, defaultMode: 288}}
+        - {name: {{ . }}, secret: {secretName: {{ include "orrery.tlsSecret" (list $ .) | quote }}, defaultMode: 288}}
         {{- else }}
         - {name: join, secret: {secretName: {{ $name }}-join, defaultMode: 288}}
         {{- end }}
@@ -181,19 +185,19 @@ spec:
           projected:
             defaultMode: 288
             sources:
-              - secret: {name: {{ first $backupKeys }}, items: [{key: key, path: key}]}
+              - secret: {name: {{ first $backupKeys | quote }}, items: [{key: key, path: key}]}
               {{- range rest $backupKeys }}
-              - secret: {name: {{ . }}, items: [{key: key, path: other-{{ . }}}]}
+              - secret: {name: {{ quote . }}, items: [{key: key, path: other-{{ . }}}]}
               {{- end }}
         {{- end }}
         {{- if .Values.encryption.enabled }}
-        - {name: encryption-key, secret: {secretName: {{ include "orrery.encryptionKeySecret" . }}, defaultMode: 288}}
+        - {name: encryption-key, secret: {secretName: {{ include "orrery.encryptionKeySecret" . | quote }}, defaultMode: 288}}
         {{- end }}
         {{- with .Values.backup.existingClaim }}
-        - {name: backup, persistentVolumeClaim: {claimName: {{ . }}}}
+        - {name: backup, persistentVolumeClaim: {claimName: {{ quote . }}}}
         {{- end }}
         {{- with (.Values.restoreFrom).existingClaim }}
-        - {name: restore-from, persistentVolumeClaim: {claimName: {{ . }}, readOnly: true}}
+        - {name: restore-from, persistentVolumeClaim: {claimName: {{ quote . }}, readOnly: true}}
         {{- end }}
         {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   volumeClaimTemplates:

@@ -1,6 +1,6 @@
 //! The Observe RPC: streams each successive leader of an election and every value it proclaims.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, pin::pin};
 
 use futures::{Stream, stream};
 use tonic::Status;
@@ -8,13 +8,17 @@ use tonic::Status;
 use crate::grpc::{
     local_client::Client,
     queue::{Queue, is_put},
+    status,
 };
-use base::proto::{
-    etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse},
-    mvccpb::KeyValue,
-    v3electionpb::LeaderResponse,
+use base::{
+    proto::{
+        etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest, WatchResponse},
+        mvccpb::KeyValue,
+        v3electionpb::LeaderResponse,
+    },
+    types::KeyRange,
 };
-use node::WatchSession;
+use node::{Error, ReadAccess, WatchSession};
 
 /// The state of an observer.
 enum State {
@@ -28,6 +32,8 @@ enum State {
 
 struct Observer {
     queue: Queue,
+    /// The election's keys.
+    range: KeyRange,
     state: State,
     /// Proclaimed values that have not been delivered yet.
     values: VecDeque<LeaderResponse>,
@@ -37,21 +43,51 @@ struct Observer {
 }
 
 /// Returns the stream of leaders. As in etcd, it ends without an error if a lookup or watch fails.
+/// It fails once the caller may no longer read the election's keys.
 pub(super) fn leaders(queue: Queue) -> impl Stream<Item = Result<LeaderResponse, Status>> {
+    let RangeRequest { key, range_end, .. } = queue.oldest();
     let observer = Observer {
         queue,
+        range: KeyRange::from_wire(key, range_end),
         state: State::Lookup,
         values: VecDeque::new(),
         deposed: false,
         audited: None,
     };
-    stream::unfold(observer, async |mut observer| {
-        let leader = observer.next().await?;
-        Some((Ok(leader), observer))
+    stream::try_unfold((observer, None), async |(mut observer, access)| {
+        let mut access = match access {
+            Some(access) => access,
+            None => match observer.queue.client().read_access().await {
+                Ok(access) => access,
+                Err(_) => return Ok(None),
+            },
+        };
+        match observer.next_permitted(&mut access).await {
+            Ok(leader) => Ok(leader.map(|leader| (leader, (observer, Some(access))))),
+            Err(error) => Err(status::strip_code(error.into())),
+        }
     })
 }
 
 impl Observer {
+    async fn next_permitted(
+        &mut self,
+        access: &mut ReadAccess,
+    ) -> Result<Option<LeaderResponse>, Error> {
+        let range = self.range.clone();
+        let check =
+            |access: &mut ReadAccess| access.recheck()?.map_or(Ok(()), |it| it.check(&range));
+        let mut next = pin!(self.next());
+        loop {
+            tokio::select! {
+                leader = &mut next => {
+                    return leader.map(|leader| check(access).map(|()| leader)).transpose();
+                }
+                () = access.changed() => check(access)?,
+            }
+        }
+    }
+
     async fn next(&mut self) -> Option<LeaderResponse> {
         loop {
             if let Some(value) = self.values.pop_front() {
@@ -78,7 +114,7 @@ impl Observer {
         let range = self.queue.client().range(self.queue.oldest()).await.ok()?;
         let header = range.header?;
         if self.audited.is_none() {
-            self.audited = self.queue.client().note_observer(self.queue.oldest()).await;
+            self.audited = self.queue.client().note_observer(&self.range).await;
         }
         match range.kvs.into_iter().next() {
             Some(leader) => self.follow(header, leader),

@@ -57,7 +57,8 @@ impl Encoding {
     }
 
     pub(super) fn compress(self, mut response: Response) -> Response {
-        if self == Encoding::Plain {
+        // An error has its status in the headers, which count only if they also end the stream.
+        if self == Encoding::Plain || response.body().is_end_stream() {
             return response;
         }
         response.headers_mut().insert(ENCODING.clone(), GZIP);

@@ -161,7 +161,8 @@ impl FastPath {
         Ok(Box::pin(async move {
             let handler =
                 pin!(async { reply.await.and_then(to_http).unwrap_or_else(Status::into_http) });
-            call.respond(or_abort(&mut abort, RedirectScope::run(scope, handler)).await, None)
+            let response = or_abort(&method::ALL[index], &mut abort, handler);
+            call.respond(RedirectScope::run(scope, response).await, None)
         }))
     }
 }

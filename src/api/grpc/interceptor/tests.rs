@@ -64,11 +64,12 @@ fn server_with(leader: Option<u64>, mode: ServingMode) -> Server {
     Server { router: intercepted(routes, Arc::new(interceptor)), metrics, leader, stopping }
 }
 
-/// A lock service whose locks are never free.
+/// A lock service whose locks are never free. A call joins the queue, which is an effect.
 struct BusyLock;
 
 impl lock_server::Lock for BusyLock {
     async fn lock(&self, _: tonic::Request<LockRequest>) -> RpcResult<LockResponse> {
+        node::redirect::begin_effect();
         std::future::pending().await
     }
 
@@ -263,11 +264,22 @@ async fn enforces_client_deadline() {
     assert_eq!(server.status(request).await.0, Code::Ok);
 }
 
+#[tokio::test(start_paused = true)]
+async fn go_client_gets_no_deadline_error_after_an_effect() {
+    let server = server();
+    let request = with_header(call(LOCK, 0), "grpc-timeout", b"1S");
+    let request = with_header(request, "user-agent", b"grpc-go/1.71.1");
+    let timed_out = expect(Code::Unavailable, "etcdserver: request timed out");
+    assert_eq!(server.status(request).await, timed_out);
+    assert_eq!(server.counts(LOCK, Code::Unavailable), (1, 1));
+}
+
 #[tokio::test]
 async fn compresses_response_to_compressed_request() {
     let server = server();
     let gzip = |request| with_header(request, "grpc-encoding", b"gzip");
     let response = server.send(gzip(call(CHECK, 20))).await;
+    assert!(response.body().is_end_stream(), "a status in the headers must end the stream");
     assert_eq!(status(response).await.0, Code::NotFound, "uncompressed messages are accepted too");
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     std::io::Write::write_all(&mut encoder, b"\x0a\x01x").unwrap();
@@ -323,13 +335,13 @@ async fn witness_serves_only_cluster_status() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn starting_member_serves_only_status_and_recovery() {
+async fn starting_member_serves_only_diagnosis_and_recovery() {
     let server = server_with(Some(1), ServingMode::Starting);
     let text = "etcdserver: this member has not caught up with its cluster yet; ask another one";
     assert_eq!(server.status(call(LOCK, 0)).await, expect(Code::Unavailable, text));
     let served = method::ALL.iter().filter(|method| is_served(method, ServingMode::Starting));
     let served: Vec<&str> = served.map(|method| method.name).collect();
-    assert_eq!(served, ["Status", "Show", "ForceRecover", "Diagnose", "Check", "Watch"]);
+    assert_eq!(served, ["Show", "ForceRecover", "Diagnose", "Check", "Watch"]);
 }
 
 fn is_served(method: &Method, mode: ServingMode) -> bool {

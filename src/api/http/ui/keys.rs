@@ -1,72 +1,75 @@
-//! The key browser: the entries under a prefix, and the decoded value of the key that equals it.
+//! The key browser: the entries under a prefix, and the value of the key that equals it.
 
 use indicatif::HumanBytes;
+use maud::{Markup, html};
 
-use super::html::{self, card, encode, escape, key_link};
+use super::html::{self, card, encode, history_link, text};
 use base::{kubernetes, proto::mvccpb::KeyValue};
 use store::mvcc::{Directory, DirectoryEntry};
 
 /// Entries per page.
 pub(super) const ENTRIES_MAX: usize = 200;
 
-pub(super) fn page(prefix: &[u8], directory: &Directory) -> String {
-    let mut body = format!(
-        r#"{}<section><h1>Keys</h1><form><input name="prefix" value="{}" aria-label="Prefix"
-placeholder="/registry/pods/" autocapitalize="off"><button>Show</button></form><p>{}</p></section>"#,
-        html::header(""),
-        escape(&String::from_utf8_lossy(prefix)),
-        breadcrumbs(prefix),
-    );
-    body.extend(directory.own.as_ref().map(value));
+/// Linked levels of the prefix. Each link repeats all levels above it.
+const BREADCRUMBS_MAX: usize = 12;
+
+pub(super) fn page(prefix: &[u8], directory: &Directory) -> Markup {
     // Names are shown from the last separator on.
     let start = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
     let rows = directory.entries.iter().map(|entry| match entry {
-        DirectoryEntry::Prefix(path) => [link(path, &path[start..]), String::new(), String::new()],
-        DirectoryEntry::Key(kv) => {
-            [link(&kv.key, &kv.key[start..]), kv.mod_revision.to_string(), kv.version.to_string()]
-        }
+        DirectoryEntry::Prefix(path) => [link(path, start), html! {}, html! {}],
+        DirectoryEntry::Key(kv) => [link(&kv.key, start), text(kv.mod_revision), text(kv.version)],
     });
-    if directory.own.is_none() || !directory.entries.is_empty() {
-        body +=
-            &card(("Entries", "No key has this prefix."), ["name", "revision", "version"], rows);
-    }
-    if let Some(next) = &directory.next {
-        let (prefix, next) = (encode(prefix), encode(next));
-        body +=
-            &format!(r#"<p><a href="/ui/keys?prefix={prefix}&amp;from={next}">Next page</a></p>"#);
-    }
-    html::page("Keys", None, &body)
+    let body = html! {
+        section {
+            h1 { "Keys" }
+            (html::key_form("Prefix", "/registry/pods/", prefix))
+            p { (breadcrumbs(prefix)) }
+        }
+        @if let Some(kv) = &directory.own { (value(kv)) }
+        @if directory.own.is_none() || !directory.entries.is_empty() {
+            (card(("Entries", "No key has this prefix."), ["name", "revision", "version"], rows))
+        }
+        @if let Some(next) = &directory.next {
+            p {
+                a href={ "/ui/keys?prefix=" (encode(prefix)) "&from=" (encode(next)) } {
+                    "Next page"
+                }
+            }
+        }
+    };
+    html::page("Keys", &html! {}, &body)
 }
 
-fn link(prefix: &[u8], text: &[u8]) -> String {
-    format!(
-        r#"<a href="/ui/keys?prefix={}">{}</a>"#,
-        encode(prefix),
-        escape(&kubernetes::key(text))
-    )
+/// Links to `prefix`, and shows it from `start` on.
+fn link(prefix: &[u8], start: usize) -> Markup {
+    html! { a href={ "/ui/keys?prefix=" (encode(prefix)) } { (html::key(&prefix[start..])) } }
 }
 
-fn breadcrumbs(prefix: &[u8]) -> String {
-    let (mut links, mut end) = (vec![link(b"", b"All keys")], 0);
-    for part in prefix.split_inclusive(|byte| *byte == b'/') {
-        end += part.len();
-        links.push(link(&prefix[..end], part));
+fn breadcrumbs(prefix: &[u8]) -> Markup {
+    let (mut links, mut end) = (Vec::new(), prefix.len());
+    for level in prefix.split_inclusive(|byte| *byte == b'/').rev().take(BREADCRUMBS_MAX) {
+        links.push(link(&prefix[..end], end - level.len()));
+        end -= level.len();
     }
-    links.join(" › ")
+    links.extend((end > 0).then(|| link(&prefix[..end], 0)));
+    html! {
+        a href="/ui/keys" { "All keys" }
+        @for link in links.iter().rev() { " › " (link) }
+    }
 }
 
-fn value(kv: &KeyValue) -> String {
-    let fields = kubernetes::fields(&kv.key, &kv.value);
-    let lines = fields.iter().map(|field| kubernetes::whole_field("", field));
-    let lines: String = lines.map(|line| format!("<div>{}</div>", escape(&line))).collect();
-    let lease = if kv.lease == 0 { String::new() } else { format!(", lease {:x}", kv.lease) };
-    format!(
-        "<section><h2>Value</h2><small>{}, version {}, created at revision {}, changed at {}{lease}. \
-         {}</small><code>{lines}</code></section>",
-        HumanBytes(kv.value.len() as u64),
-        kv.version,
-        kv.create_revision,
-        kv.mod_revision,
-        key_link(&kv.key, 0, "History"),
-    )
+fn value(kv: &KeyValue) -> Markup {
+    html! {
+        section {
+            h2 { "Value" }
+            small {
+                (HumanBytes(kv.value.len() as u64)) ", version " (kv.version)
+                ", created at revision " (kv.create_revision) ", changed at " (kv.mod_revision)
+                @if kv.lease != 0 { ", lease " (format!("{:x}", kv.lease)) }
+                ". " (history_link(&kv.key, 0, &html! { "History" }))
+            }
+            code { div { (html::lines("", &kubernetes::value(&kv.key, &kv.value))) } }
+        }
+    }
 }

@@ -1,10 +1,12 @@
 //! The overview card for source clusters.
 
-use super::html::{card, escape};
+use maud::{Markup, html};
+
+use super::html::{card, text};
 use base::proto::connect::{ClusterReport, Stage};
 
 /// Renders the card, or nothing if no source cluster is connected.
-pub(super) fn section(sources: &[ClusterReport]) -> String {
+pub(super) fn section(sources: &[ClusterReport]) -> Markup {
     let row = |source: &ClusterReport| {
         let (standby, connectivity) = (source.standby.as_ref(), source.connectivity());
         let stage = match standby.map_or(Stage::Watched, |standby| standby.stage()) {
@@ -19,11 +21,11 @@ pub(super) fn section(sources: &[ClusterReport]) -> String {
         let prefix = standby.map_or("", |standby| &standby.prefix);
         let detail =
             format!("{} {} {prefix}", connectivity.as_str_name().to_lowercase(), source.version);
-        let name = format!("{}<small>{}</small>", escape(&source.name), escape(&detail));
-        [name, stage.to_owned(), standby.map(|standby| standby.lag.to_string()).unwrap_or_default()]
+        let name = html! { (text(&source.name)) small { (text(detail)) } };
+        [name, text(stage), standby.map(|standby| text(standby.lag)).unwrap_or_default()]
     };
     match sources {
-        [] => String::new(),
+        [] => html! {},
         _ => card(
             ("Migrations", ""),
             ["source", "stage", "revisions behind"],

@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 
 use chrono::DateTime;
+use maud::{Markup, html};
 
-use super::html::{card, escape};
+use super::html::{card, text};
 use base::proto::activity::{ActivityEvent, EventKind, MemberActivity};
 
 /// Time within which different members observe the same event.
@@ -60,7 +61,7 @@ impl RecentActivity {
 }
 
 /// Renders the events, newest first.
-pub(super) fn section(recent: &RecentActivity) -> String {
+pub(super) fn section(recent: &RecentActivity) -> Markup {
     let row = |(event, observers): &(ActivityEvent, Vec<String>)| {
         let class = match event.kind() {
             EventKind::Fault => "bad",
@@ -68,19 +69,21 @@ pub(super) fn section(recent: &RecentActivity) -> String {
             EventKind::Election => "warn",
             EventKind::Change => "",
         };
-        let (summary, cause) = (escape(&event.summary), escape(&event.cause));
+        let [time, date] = ["%H:%M:%S", "%F"].map(|pattern| recent.time(event.age_ms, pattern));
         [
-            recent.time(event.age_ms, "%H:%M:%S"),
-            format!(r#"<span class="{class}">{summary}</span><small>{cause}</small>"#),
-            format!("<small>{}</small>", escape(&observers.join(", "))),
+            html! { (time) small { (date) } },
+            html! {
+                span class=(class) { (text(&event.summary)) }
+                small { (text(&event.cause)) }
+                small { "seen by " (text(observers.join(", "))) }
+            },
         ]
     };
     let omitted = recent.events.len().saturating_sub(EVENTS_SHOWN);
-    let more =
-        (omitted > 0).then(|| [String::new(), format!("{omitted} earlier events"), String::new()]);
+    let more = (omitted > 0).then(|| [html! {}, html! { (omitted) " earlier events" }]);
     let rows = recent.events[omitted..].iter().rev().map(row).chain(more);
-    let card = card(("Timeline", "No event in this period."), ["UTC", "event", "seen by"], rows);
-    format!(r#"<div id="timeline">{card}</div>"#)
+    let card = card(("Timeline", "No event in this period."), ["UTC", "event"], rows);
+    html! { div id="timeline" { (card) } }
 }
 
 #[cfg(test)]

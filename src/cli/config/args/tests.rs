@@ -203,3 +203,31 @@ fn successors_have_same_kind() {
         }
     }
 }
+
+#[test]
+fn own_flags_are_those_that_etcd_lacks() {
+    let golden = include_str!("../../../../tests/golden/flags.txt").lines();
+    let etcd = Vec::from_iter(golden.filter_map(|line| line.split('\t').next()));
+    let expected = flags::all().map(|flag| flag.name).filter(|name| !etcd.contains(name));
+    assert_eq!(Vec::from_iter(flags::own().map(|flag| flag.name)), Vec::from_iter(expected));
+}
+
+#[test]
+fn own_flags_and_variables_apply_beside_a_config_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "name: a\nregion: east\npeer-transport-security: {allowed-uri: [x]}")
+        .unwrap();
+    let with_file = |arguments| format!("--config-file {} {arguments}", file.path().display());
+    let arguments = "--name b --region east --encryption-key-file k --backup-other-key-files c,d \
+                     --peer-cert-allowed-uri x --close-on-cert-expiry";
+    let environment = [("ETCD_AUDIT_LOG_DIR", "log"), ("ETCD_NAME", "c"), ("ETCD_MAX_WALS", "?")];
+    let raw = raw(&with_file(arguments), &environment);
+    let values = ["name", "encryption-key-file", "audit-log-dir"].map(|flag| raw.text(flag));
+    assert_eq!(values, ["a", "k", "log"]);
+    assert_eq!(raw.list("backup-other-key-files"), ["c", "d"]);
+    assert!(raw.settings().close_on_cert_expiry);
+
+    rejects(&with_file("--region west"), &Error::DiffersFromFile("region").to_string());
+    std::fs::write(&file, "client-cert-allowed-uri: [x]").unwrap();
+    rejects(&with_file(""), &Error::OutsideSection("client-cert-allowed-uri").to_string());
+}

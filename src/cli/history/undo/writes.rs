@@ -7,7 +7,10 @@ use prost::Message;
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::plan::{Plan, Write};
+use super::{
+    Problems,
+    plan::{Plan, Write},
+};
 use crate::{
     history::{changes::content, reader::Cluster},
     progress::Progress,
@@ -17,7 +20,8 @@ use base::{
     kubernetes,
     proto::{
         etcdserverpb::{
-            Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+            Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp,
+            TxnRequest,
             compare::{CompareTarget, TargetUnion},
             request_op::Request,
             response_op::Response,
@@ -40,9 +44,6 @@ const TXN_BYTES: usize = 512 << 10;
 const ATTEMPTS: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Maximum keys listed in the error. Standard output lists all of them.
-const LISTED_MAX: usize = 20;
-
 const CHANGED: &str = "skipped because of concurrent changes";
 
 struct Writer<'a> {
@@ -51,20 +52,22 @@ struct Writer<'a> {
     report: Report,
     planned: u64,
     done: u64,
-    /// The first skipped keys, as (reason, key).
-    skipped: Vec<(String, String)>,
+    problems: &'a mut Problems,
 }
 
+/// Writes the plan, and adds the keys that were not written to `problems`.
+///
 /// # Errors
-/// Fails if any key was not written. The error lists the keys and reasons.
+/// Fails if the cluster or the plan cannot be reached.
 pub(super) async fn execute(
     cluster: &Cluster,
     mut plan: Plan,
     mut report: Report,
+    problems: &mut Problems,
 ) -> Result<(), Failure> {
     let (progress, planned) = (Progress::for_keys("writing"), plan.len());
     progress.print(&report.list("left"));
-    let mut writer = Writer { cluster, progress, report, planned, done: 0, skipped: Vec::new() };
+    let mut writer = Writer { cluster, progress, report, planned, done: 0, problems };
     let mut writes = std::iter::from_fn(|| plan.take().transpose()).peekable();
     while writes.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -79,7 +82,9 @@ pub(super) async fn execute(
             return Err(failed(message));
         }
     }
-    writer.finish()
+    let text = format!("Keys reverted: {}.\n", writer.done);
+    writer.progress.print(&writer.report.fields(text, &json!({ "done": writer.done })));
+    Ok(())
 }
 
 impl Writer<'_> {
@@ -114,8 +119,7 @@ impl Writer<'_> {
     /// Sends one transaction. Returns, for each key, whether it was unchanged since planning and
     /// was therefore written.
     async fn send(&self, writes: &[Write]) -> Result<Vec<bool>, Status> {
-        let txn =
-            TxnRequest { success: writes.iter().map(guarded_op).collect(), ..Default::default() };
+        let txn = guarded_txn(writes);
         let mut attempts = 1..ATTEMPTS;
         let resp = loop {
             match self.cluster.kv().txn(txn.clone()).await {
@@ -125,8 +129,7 @@ impl Writer<'_> {
                 resp => break resp?.into_inner(),
             }
         };
-        let succeeded = |resp| matches!(resp, Some(Response::ResponseTxn(txn)) if txn.succeeded);
-        Ok(resp.responses.into_iter().map(|op| succeeded(op.response)).collect())
+        Ok(resp.responses.iter().map(has_succeeded).collect())
     }
 
     /// Writes a value too large to share a request with a compare. If another client writes between
@@ -159,27 +162,21 @@ impl Writer<'_> {
             Ok(false) => CHANGED.to_owned(),
             Err(status) => format!("failed to write ({})", status.message()),
         };
-        let key = kubernetes::key(&write.key);
-        let json = || json!({ "key": key, "reason": reason });
-        self.progress.print(&self.report.item(format!("left    {key}\n"), json));
-        if self.skipped.len() < LISTED_MAX {
-            self.skipped.push((reason, key));
-        }
+        let text = format!("left    {}\n", kubernetes::quote(&write.key));
+        let json = || json!({ "key": kubernetes::key(&write.key), "reason": reason });
+        self.progress.print(&self.report.item(text, json));
+        self.problems.add(reason, &write.key);
     }
+}
 
-    fn finish(mut self) -> Result<(), Failure> {
-        let text = format!("Keys reverted: {}.\n", self.done);
-        self.progress.print(&self.report.fields(text, &json!({ "done": self.done })));
-        self.skipped.sort();
-        let describe = |group: &[(String, String)]| {
-            let keys: Vec<&str> = group.iter().map(|(_, key)| key.as_str()).collect();
-            format!("{}: {}", group[0].0, keys.join(", "))
-        };
-        let mut errors: Vec<_> = self.skipped.chunk_by(|a, b| a.0 == b.0).map(describe).collect();
-        let more = self.planned - self.done - self.skipped.len() as u64;
-        errors.extend((more > 0).then(|| format!("and {more} more")));
-        if errors.is_empty() { Ok(()) } else { Err(failed(errors.join("; "))) }
-    }
+/// Builds a transaction that makes each write whose key is unchanged.
+pub(super) fn guarded_txn(writes: &[Write]) -> TxnRequest {
+    TxnRequest { success: writes.iter().map(guarded_op).collect(), ..Default::default() }
+}
+
+/// Returns whether a write of [`guarded_txn`] was made.
+pub(super) fn has_succeeded(op: &ResponseOp) -> bool {
+    matches!(&op.response, Some(Response::ResponseTxn(txn)) if txn.succeeded)
 }
 
 /// Returns whether the transaction was rejected without effect, for a reason that may be specific

@@ -1,35 +1,18 @@
 //! On-disk state of an adoption: etcd's preserved files and this member's claim.
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, bail};
 
 use crate::config::Config;
-use base::data_dir::{ADOPTED_LOG_DIR, DataDir, ETCD_FILES_DIR};
+use base::data_dir::{
+    ADOPTED_LOG_DIR, ADOPTION_FILE, DataDir, ETCD_FILES_DIR, begin_adoption, is_adopted, member_dir,
+};
 use etcd_format::{EtcdDataDir, Membership};
 use raft::transport::Claim;
-
-/// etcd's data subdirectory. A regular file of this name keeps etcd from starting; without it etcd
-/// would bootstrap an empty cluster.
-const MEMBER: &str = "member";
-
-/// Holds this member's [`Claim`]. The file is kept, as a record that the member did not bootstrap
-/// its cluster.
-const CLAIM: &str = "adoption.json";
-
-const MARKER_TEXT: &str = "\
-Orrery has adopted this directory. etcd's files are in etcd-before-orrery, and this
-file keeps etcd from starting: revisions would go backwards, and clients would miss
-events without noticing. Orrery has logged the rollback command.
-";
-
-/// Returns whether an adoption was ever started in `dir`.
-pub(crate) fn is_adopted(dir: &Path) -> bool {
-    dir.join(ETCD_FILES_DIR).is_dir() || dir.join(CLAIM).exists()
-}
 
 /// Moves etcd's files aside if `--adopt-etcd-data` is set and they are intact.
 ///
@@ -49,18 +32,17 @@ pub(crate) fn preserve_etcd_files(config: &Config) -> anyhow::Result<()> {
         return Ok(());
     }
     if let Some(etcd) = etcd_format::find(dir) {
-        if is_adopted(dir) || DataDir::holds_member(dir) {
+        if DataDir::holds_member(dir) {
             bail!("{}: contains data of both Orrery and etcd; move one of them away", context());
+        }
+        if dir.join(ETCD_FILES_DIR).exists() {
+            bail!("{}: {ETCD_FILES_DIR} is left from an earlier adoption; move it away", context());
         }
         let wal = external_wal_dir(config).unwrap_or(etcd.wal);
         let etcd = EtcdDataDir { wal, ..etcd };
         etcd.membership(config.settings.max_learners.cast_unsigned()).with_context(context)?;
         etcd.check(dir).with_context(context)?;
-        fs::rename(dir.join(MEMBER), dir.join(ETCD_FILES_DIR)).with_context(context)?;
-    }
-    if dir.join(ETCD_FILES_DIR).is_dir() && !dir.join(MEMBER).exists() {
-        base::fs::write_atomic(&dir.join(MEMBER), MARKER_TEXT.as_bytes(), 0o600)
-            .with_context(context)?;
+        begin_adoption(dir).with_context(context)?;
     }
     Ok(())
 }
@@ -73,38 +55,41 @@ pub(super) fn etcd_data_dir(config: &Config) -> EtcdDataDir {
 
 /// Returns the Raft log directory: a subdirectory of `--wal-dir` if that holds etcd's WAL.
 pub(crate) fn wal_dir(config: &Config) -> Option<PathBuf> {
-    match is_adopted(&config.data_dir) {
-        true => external_wal_dir(config).map(|dir| dir.join(ADOPTED_LOG_DIR)),
-        false => config.wal_dir.clone(),
-    }
+    let nested = external_wal_dir(config).map(|dir| dir.join(ADOPTED_LOG_DIR));
+    // That remains so for the members that follow the one that adopted.
+    let was_etcds = is_adopted(&config.data_dir)
+        || config.data_dir.join(ETCD_FILES_DIR).is_dir()
+        || nested.as_ref().is_some_and(|dir| dir.is_dir());
+    if was_etcds { nested } else { config.wal_dir.clone() }
 }
 
 /// Returns `--wal-dir`, unless it lies inside the directory that is moved aside.
 fn external_wal_dir(config: &Config) -> Option<PathBuf> {
     let abs = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    config.wal_dir.clone().filter(|dir| !abs(dir).starts_with(abs(&config.data_dir.join(MEMBER))))
+    config.wal_dir.clone().filter(|dir| !abs(dir).starts_with(abs(&member_dir(&config.data_dir))))
 }
 
-/// Loads the claim persisted before a restart, if any.
-pub(super) fn load_claim(dir: &Path) -> anyhow::Result<Option<Claim>> {
-    let path = dir.join(CLAIM);
-    let claim = match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => text.and_then(|text| Ok(serde_json::from_slice(&text)?)),
+/// Loads the claim persisted in the `member` directory before a restart, if any.
+pub(super) fn load_claim(member: &Path) -> anyhow::Result<Option<Claim>> {
+    let path = member.join(ADOPTION_FILE);
+    let load = || {
+        let text = fs::read(&path)?;
+        anyhow::Ok((!text.is_empty()).then(|| serde_json::from_slice(&text)).transpose()?)
     };
-    claim.with_context(|| path.display().to_string())
+    load().with_context(|| path.display().to_string())
 }
 
-pub(super) fn save_claim(dir: &Path, claim: Claim) -> anyhow::Result<()> {
-    base::fs::write_atomic(&dir.join(CLAIM), serde_json::to_vec(&claim)?, 0o600)
-        .with_context(|| dir.join(CLAIM).display().to_string())
+pub(super) fn save_claim(member: &Path, claim: Claim) -> anyhow::Result<()> {
+    let path = member.join(ADOPTION_FILE);
+    base::fs::write_atomic(&path, serde_json::to_vec(&claim)?, 0o600)
+        .with_context(|| path.display().to_string())
 }
 
 /// Returns a shell command that builds an etcd data directory for this member, next to the current
 /// one and including all writes since adoption. etcd's term restarts there, so a distinct cluster
 /// token gives the cluster a new ID. The command fails if `etcdutl` is a link to Orrery.
 pub(super) fn rollback_command(config: &Config, membership: &Membership) -> String {
-    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let quoted = |text: &str| base::types::shell::quote(text);
     let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     let sibling = |suffix: &str| quoted(&format!("{}{suffix}", dir.display()));
     let voters = membership.members.iter().filter(|member| !member.is_learner);
@@ -123,7 +108,7 @@ pub(super) fn rollback_command(config: &Config, membership: &Membership) -> Stri
     format!(
         "{downgrade}{etcdctl} snapshot save {file} && etcdutl snapshot restore {file} \
          --data-dir={restored} --name={} --initial-cluster={} --initial-advertise-peer-urls={} \
-         --initial-cluster-token=after-{} && test -d {restored}/member",
+         --initial-cluster-token=after-{} && test -f {restored}/member/snap/db",
         quoted(&own.name),
         quoted(&urls.collect::<Vec<_>>().join(",")),
         quoted(&own.peer_ur_ls.join(",")),

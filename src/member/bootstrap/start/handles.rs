@@ -1,7 +1,5 @@
 //! Constructs the components of a member and wires them together.
 
-use std::time::Duration;
-
 use futures::{FutureExt, future::BoxFuture};
 
 use crate::{
@@ -81,7 +79,7 @@ impl Handles {
         let membership = membership(options, raft, &leader, access, &exit);
         let quota = quota(options, storage, state, access);
         let (leases, renewals) = Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
-        let (router, routing) = router(raft, state, access, (&leases, &auth), timeout);
+        let (router, routing) = router(options, raft, state, access, (&leases, &auth));
         let (formats, monitor) = versioning(options, raft, state, (&proposer, versions));
         let limiter_deps = limiter_deps(options, raft, state, access, &formats);
         let (limiter, limiter_task) = RateLimiter::new(limiter_deps, usage);
@@ -148,12 +146,13 @@ fn audit_deps(
 }
 
 fn router(
+    options: &Options,
     raft: &Raft,
     state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
     (leases, auth): (&Leases, &Authenticator),
-    timeout: Duration,
 ) -> (RequestRouter, BoxFuture<'static, ()>) {
+    let exposure = &options.admin.exposure;
     let (router, router_task) = RequestRouter::new(RouterDeps {
         raft: raft.clone(),
         proposer: proposer.clone(),
@@ -161,7 +160,8 @@ fn router(
         leases: leases.clone(),
         auth: auth.clone(),
         connections: state.migrations.clone(),
-        timeout,
+        verifies_clients: !exposure.clients_without_tls && !exposure.clients_unverified,
+        timeout: options.request_timeout,
     });
     (router, router_task.boxed())
 }
@@ -313,10 +313,13 @@ fn authenticator(
     state: &AppliedState,
     (proposer, reader): (&Proposer, &Reader),
 ) -> Authenticator {
+    let unconfirmed = || auth::last_unconfirmed_change(&raft.log(), &options.formats);
     Authenticator::new(auth::AuthDeps {
         options: options.credentials.clone(),
         tokens: state.auth.tokens.clone(),
         cache: state.auth.cache.clone(),
+        changes: state.auth.changes.subscribe(),
+        unconfirmed_change: options.is_log_converted.then(unconfirmed).flatten(),
         replayed: raft.log().state().last.map_or(0, |id| id.index),
         storage: storage.clone(),
         raft: raft.clone(),

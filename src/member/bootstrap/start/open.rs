@@ -36,6 +36,9 @@ pub(super) struct OpenedStorage {
 
 impl OpenedStorage {
     pub(super) fn open(options: &Options) -> Result<OpenedStorage, StartError> {
+        if options.force_new_cluster.is_some() {
+            Log::accept_lost_segments(options.files.clone(), &options.log)?;
+        }
         let storage = open_state(options)?.with_scope(roles::scope(options));
         storage::observe_writes(|took| METRICS.disk.commit.observe(took));
         let members = Members::read(&storage.snapshot())?;
@@ -44,11 +47,21 @@ impl OpenedStorage {
         if let Some(request) = &options.force_new_cluster {
             recovery::force_new_cluster(options, &storage, request)?;
         }
-        if raft::needs_log(storage.durable()) && Log::is_absent(&*options.files, &options.log) {
+        // A store that was never flushed is empty, and the log had all of its data.
+        let is_unflushed = options.had_store && storage.durable().is_none();
+        let needs_log = raft::needs_log(storage.durable())
+            || is_unflushed && options.force_new_cluster.is_none();
+        if needs_log && Log::is_absent(&*options.files, &options.log) {
             return Err(StartError::LogMissing(options.log.dir.clone()));
         }
         let files = Arc::new(MeteredFileSystem(options.files.clone()));
-        let (log, writer) = Log::open(files, options.log.clone())?;
+        let (log, writer) = Log::open(files, options.log.clone()).map_err(|error| match error {
+            raft_log::Error::SegmentLost { file } => StartError::LogMissing(file),
+            error => error.into(),
+        })?;
+        if !log.can_replay_after(storage.durable())? {
+            return Err(StartError::StoreMissing(options.state_dir.clone().unwrap_or_default()));
+        }
         let is_new = log.state().last.is_none() && storage.durable().is_none();
         let initial_members = if is_new { options.initial_members.clone() } else { Vec::new() };
         let head = StateMachine::open(storage.clone())?.revision();

@@ -57,6 +57,8 @@ impl JoinCoordinator {
             refused => refused,
         };
         resp.refusal = checked.err().unwrap_or_default();
+        let new_format = self.ctx.format_upgrader.inactive(Format::WANTED_MEMBERS);
+        resp.new_format = new_format.map_or(0, Format::to_wire);
         if req.dry_run || !resp.refusal.is_empty() {
             return Ok(resp);
         }

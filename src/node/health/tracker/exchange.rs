@@ -53,6 +53,8 @@ impl Tracker {
             slowest_log_ms: millis(self.slowest_log.get()),
             slowest_apply_ms: millis(self.slowest_apply.get()),
             longest_pause_ms: millis(self.longest_pause.get()),
+            // The monitor sets this.
+            is_stopping: false,
         }
     }
 }

@@ -21,7 +21,7 @@ struct Objective {
 
 /// The published figures are from the reliability guide, SLA and consistency levels page of Azure
 /// Cosmos DB for NoSQL.
-const OBJECTIVES: [Objective; 11] = [
+const OBJECTIVES: [Objective; 12] = [
     Objective {
         name: "Availability of reads (worst level)",
         published: "99.999 %",
@@ -49,6 +49,11 @@ const OBJECTIVES: [Objective; 11] = [
         name: "Acknowledged writes lost (RPO)",
         published: "none with strong; otherwise up to 15 min",
         measured: |summary| Some(grouped(summary.run.lost)),
+    },
+    Objective {
+        name: "P99 of strong reads in the client's region",
+        published: "below 10 ms",
+        measured: |summary| p99(summary, Op::Read(Level::Strong)),
     },
     Objective {
         name: "P99 of prefix reads in the client's region",
@@ -117,8 +122,9 @@ pub(super) fn write(html: &mut String, summary: &Summary, other: Option<&Summary
         if is_long(summary) { "hours" } else { "minutes" }
     );
     let runs: Vec<&Summary> = std::iter::once(summary).chain(other).collect();
-    let mut columns = vec![Column::Text("objective"), Column::Number(&summary.run.server)];
-    columns.extend(other.map(|other| Column::Number(&other.run.server)));
+    let labels = Vec::from_iter(runs.iter().map(|summary| summary.run.label()));
+    let mut columns = vec![Column::Text("objective")];
+    columns.extend(labels.iter().map(|label| Column::Number(label)));
     columns.push(Column::Text("Cosmos DB publishes"));
     table(html, &columns, &rows(&runs));
 }

@@ -43,7 +43,7 @@ pub(super) fn latencies(html: &mut String, history: &History, other: Option<&His
         let mut chart = latency(history, op, &x, &backdrop);
         if let Some(other) = other {
             let dashed = series(other, op).into_iter().map(|series| Series {
-                name: format!("{}, {}", series.name, other.run.server),
+                name: format!("{}, {}", series.name, other.run.label()),
                 marks: Marks::Dashes,
                 ..series
             });

@@ -5,6 +5,7 @@ use orrery_plot::wellformed;
 use super::*;
 use crate::sla::{
     probe::{Outcome, Probe},
+    read_mode::ReadModes,
     run::{Fault, Region, Run},
 };
 use base::types::Level;
@@ -22,6 +23,7 @@ fn run(name: &str) -> Run {
     };
     Run {
         server: name.to_owned(),
+        read_modes: ReadModes::default(),
         began_unix_ms: 1_800_000_000_000,
         seconds: 60.0,
         regions: vec![region(Some(0)), region(None)],
@@ -115,4 +117,33 @@ fn run_without_an_acknowledged_write_fails_and_names_the_error() {
 fn endpoints_are_labelled_without_their_scheme() {
     let history = History { run: run("https://10.0.0.1:2379"), probes: Vec::new() };
     check(&history, None, ">10.0.0.1:2379<");
+}
+
+#[test]
+fn compared_runs_are_named_by_their_read_modes() {
+    let history = |mode: &str| {
+        let read_modes = ReadModes { names: vec![mode.to_owned()], falling_back: Vec::new() };
+        let probes = vec![probe(Op::Read(Level::Strong), 5, Outcome::Done, 0)];
+        History { run: Run { read_modes, ..run("Orrery") }, probes }
+    };
+    let (first, second) = (history("commit-wait"), history("read-index"));
+    check(&first, Some(&second), "read mode: commit-wait");
+    check(&first, Some(&second), ">Orrery, read-index</th>");
+    let rows = objectives::rows(&[&Summary::new(&first)]);
+    let strong = rows.iter().find(|row| row[0].starts_with("P99 of strong reads")).unwrap();
+    assert_eq!(strong[1], "5 ms");
+}
+
+#[test]
+fn first_chart_has_strong_reads_and_names_each_of_several_short_faults() {
+    let mut history = History { run: run("eastus"), probes: Vec::new() };
+    let first = history.run.faults[0].clone();
+    let fault = |from| Fault { from, until: from + 2.0, ..first.clone() };
+    history.run.faults = [50.0, 54.0, 58.0].map(fault).into();
+    for width in [Width::Wide, Width::Narrow] {
+        let svg = diagram::svg(&[(&history, &Summary::new(&history))], width);
+        for expected in [">strong<", ">3<", ">3. region isolated: eastus<"] {
+            assert!(svg.contains(expected), "{expected}");
+        }
+    }
 }

@@ -1,12 +1,13 @@
 //! Kubeconfig and kwok configuration files.
 
-use std::{fs, io, path::PathBuf};
+use std::{fs, path::PathBuf};
 
 use anyhow::Context;
 use serde_json::{Value, json};
 
 use super::{ControlPlane, Master};
 use crate::cluster_dir::{ClusterDir, KUBECONFIG, KUBERNETES, State};
+use base::fs::ignore_not_found;
 
 /// Path of the kwok configuration, relative to the cluster directory.
 pub(super) const KWOK: &str = "kubernetes/kwok.yaml";
@@ -91,11 +92,4 @@ pub(crate) fn remove(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
     // The directory may contain the user's own files.
     let _ = fs::remove_dir(output.path(KUBECONFIG));
     Ok(())
-}
-
-fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
 }

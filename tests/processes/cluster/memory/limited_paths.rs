@@ -8,7 +8,6 @@ use rand::RngCore;
 use tonic::Streaming;
 
 use super::{Cgroup, start_in};
-use crate::cluster::listed::until;
 use base::proto::etcdserverpb::{
     RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
     watch_client::WatchClient, watch_request::RequestUnion,
@@ -172,11 +171,7 @@ async fn restore_test() {
     member.cluster.set_flags(&[&to, &key, "--backup-trial-interval=3s"]);
     member.cluster.restart(&[0]).await.unwrap();
     member.fill(25_000, 4000).await;
-    let passed = || member.cluster.log(0).matches("backup restore test passed").count();
     // The first may have begun before the last write.
-    for before in [passed(), passed() + 1] {
-        let check = async || (passed() > before).then_some(()).ok_or_else(|| member.cluster.log(0));
-        until("a restore test", check).await;
-    }
+    member.cluster.wait_log_again(0, "backup restore test passed", 2).await;
     member.expect_alive("restore test").await;
 }

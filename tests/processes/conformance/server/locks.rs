@@ -1,7 +1,5 @@
 //! Runs lock and election requests, which may wait in the background.
 
-use std::time::Instant;
-
 use base::proto::{
     etcdserverpb::{RangeRequest, kv_client::KvClient},
     v3electionpb::{LeaderRequest, ProclaimRequest, ResignRequest},
@@ -10,8 +8,9 @@ use base::proto::{
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::{LockResult, QUIET_PERIOD, Server, TIMEOUT};
+use super::{LockResult, QUIET_PERIOD, Server};
 use crate::conformance::{observer::observe, request::Request, response::Lines};
+use testkit::wait::until;
 
 impl Server {
     pub(super) async fn lock_request(&mut self, request: Request) -> Result<Lines, Status> {
@@ -90,12 +89,14 @@ impl Server {
         if let Some((name, key)) = task {
             let call = tokio::spawn(work);
             // The revisions in the script assume that the call has joined the queue.
-            let start = Instant::now();
-            while let Some(key) = &key
-                && !call.is_finished()
-                && !self.has_key(key).await?
-            {
-                assert!(start.elapsed() < TIMEOUT, "{name} has not joined the queue");
+            if let Some(key) = &key {
+                until(&format!("{name} to join the queue"), async || {
+                    match self.has_key(key).await {
+                        Ok(false) if !call.is_finished() => Err("it has no key"),
+                        result => Ok(result),
+                    }
+                })
+                .await?;
             }
             self.tasks.insert(name, call);
             return Ok(vec!["under way".to_owned()]);

@@ -7,7 +7,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "orrery.name" . }}-test-{{ sha256sum $pod | trunc 8 }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "orrery.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: test

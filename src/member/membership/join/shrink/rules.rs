@@ -37,7 +37,7 @@ pub(super) fn progress(members: &Members, health: &ClusterHealth) -> SetMembersR
     let removing: Vec<String> = unwanted(members).map(|id| members.name(id)).collect();
     let is_complete = removing.is_empty() && !health.is_changing;
     let missing = missing(members).cloned().collect();
-    SetMembersResponse { removing, missing, is_complete, refusal: String::new() }
+    SetMembersResponse { removing, missing, is_complete, ..Default::default() }
 }
 
 /// Returns whether the list in `new` must be stored to take effect. Without any list, all members

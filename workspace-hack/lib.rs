@@ -1,0 +1,1 @@
+//! Unifies the features of dependencies; see `Cargo.toml`.
