@@ -2,13 +2,13 @@
 # instead. Requires BuildKit, which skips the unused stage.
 ARG BINARY=source
 
-FROM rust:1.95-bookworm AS source
+FROM rust:1.100-bookworm AS source
 # RocksDB's bindings are generated with libclang.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends libclang-dev \
     && rm -rf /var/lib/apt/lists/*
 # Use the image's toolchain, ignoring the components listed in rust-toolchain.toml.
-ENV RUSTUP_TOOLCHAIN=1.95.0
+ENV RUSTUP_TOOLCHAIN=1.100.1
 WORKDIR /source
 COPY . .
 RUN make build && cp target/release/orrery /orrery \

@@ -21,11 +21,14 @@ fn main() -> ExitCode {
     if let Some(commit) = option_env!("ORRERY_COMMIT") {
         base::version::set_commit(commit);
     }
-    run(tool::arguments().collect()).unwrap_or_else(|error| {
+    let status = run(tool::arguments().collect()).unwrap_or_else(|error| {
         // `{:#}` puts the chain of causes on the same line.
         eprintln!("Error: {error:#}");
         ExitCode::FAILURE
-    })
+    });
+    let Some(error) = tool::print_failure() else { return status };
+    eprintln!("Error: the command has run, but its output could not be written: {error}");
+    if status == ExitCode::SUCCESS { ExitCode::FAILURE } else { status }
 }
 
 fn run(mut args: Vec<OsString>) -> anyhow::Result<ExitCode> {
@@ -36,7 +39,7 @@ fn run(mut args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     if args.first().is_some_and(|first| first == "help") {
         args.remove(0);
         if args.first().is_none_or(|first| first == "help") {
-            return Ok(tool::print(cli::USAGE));
+            return Ok(tool::succeed(cli::USAGE));
         }
         args.push("--help".into());
     }

@@ -19,7 +19,7 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     # The oldest supported system. The image takes its libraries from here.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5

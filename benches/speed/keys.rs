@@ -5,7 +5,7 @@ use std::{cell::Cell, convert::Infallible, sync::LazyLock, time::Duration};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 
 use crate::{connection::Connection, load, testbed::Run};

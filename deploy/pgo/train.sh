@@ -1,11 +1,14 @@
 #!/bin/bash
 # Runs workloads on the instrumented server of `make profile`, and writes their profile.
 #
-#   train.sh SPEED BINARY LLVM_PROFDATA PROFILE     SPEED is the benchmark program in benches/speed
+#   train.sh SPEED BINARY PROFILE     SPEED is the benchmark program in benches/speed
+#
+# PROFDATA and RUST_PROFDATA name the llvm-profdata of clang and of rustc.
 set -euo pipefail
 
-[ $# = 4 ] || { echo 'usage: train.sh SPEED BINARY LLVM_PROFDATA PROFILE' >&2; exit 2; }
-speed=$(realpath "$1") binary=$(realpath "$2") profdata=$3 profile=$(realpath -m "$4")
+[ $# = 3 ] || { echo 'usage: train.sh SPEED BINARY PROFILE' >&2; exit 2; }
+speed=$(realpath "$1") binary=$(realpath "$2") profile=$(realpath -m "$3")
+profdata=${PROFDATA:?} rust_profdata=${RUST_PROFDATA:?}
 cd "$(dirname "$0")/../.."
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -16,9 +19,14 @@ inputs=()
 train() {
     local dir=$work/${#inputs[@]}
     LLVM_PROFILE_FILE=$dir/%m.profraw "${@:2}" >/dev/null
-    local files=("$dir"/*.profraw)
-    [ -s "${files[0]}" ] || { echo "$binary wrote no profile; is it instrumented?" >&2; exit 1; }
-    inputs+=("--weighted-input=$1,$dir")
+    local file files=("$dir"/*.profraw)
+    [ ${#files[@]} = 2 ] || { echo "$binary and its RocksDB did not each write a profile; are they instrumented?" >&2; exit 1; }
+    # Each tool reads only the raw format of its own version, but both read text.
+    for file in "${files[@]}"; do
+        "$profdata" merge --text --output "$file.txt" "$file" 2>/dev/null ||
+            "$rust_profdata" merge --text --output "$file.txt" "$file"
+        inputs+=("--weighted-input=$1,$file.txt")
+    done
 }
 
 # scenarios NAMES: runs scenarios of the performance benchmark.

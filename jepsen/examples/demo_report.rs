@@ -10,7 +10,7 @@ use orrery_jepsen::{
     matrix::summary::{Cell, index_html, results_markdown},
     report::{self, Links},
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 
 const SECOND: u64 = 1_000_000_000;

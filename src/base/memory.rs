@@ -89,7 +89,7 @@ impl Pool {
     pub fn reserve(&'static self, bytes: usize) -> Option<Reservation> {
         let size = LIMIT.load(Relaxed) / self.divisor;
         let add = |used: usize| used.checked_add(bytes).filter(|total| *total <= size);
-        self.used.fetch_update(Relaxed, Relaxed, add).ok().map(|_| Reservation(self, bytes))
+        self.used.try_update(Relaxed, Relaxed, add).ok().map(|_| Reservation(self, bytes))
     }
 }
 

@@ -4,6 +4,7 @@ pub mod client;
 pub mod failure;
 pub mod password;
 pub mod report;
+mod stdout;
 pub mod table;
 pub mod terminal;
 
@@ -12,7 +13,6 @@ use std::{
     io::IsTerminal,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    process::ExitCode,
 };
 
 use clap::{
@@ -22,6 +22,7 @@ use clap::{
 
 pub use crate::fs::io_message;
 use failure::{Failure, failed};
+pub use stdout::{print, print_failure, succeed, try_print};
 
 /// Output options.
 #[derive(Debug, Args)]
@@ -92,14 +93,6 @@ pub fn suggestion(error: &clap::Error) -> String {
         Some(_) | None => None,
     };
     similar.map(|name| format!("; did you mean {name:?}?")).unwrap_or_default()
-}
-
-/// Prints a tool's output, [escaped](terminal::escape). Returns success, even if stdout is closed.
-pub fn print(text: &str) -> ExitCode {
-    use std::io::Write;
-    // A closed pipe (`orrery --help | head`) is not a failure.
-    let _ = std::io::stdout().write_all(terminal::escape(text).as_bytes());
-    ExitCode::SUCCESS
 }
 
 /// Resolves an executable to an absolute path, searching `PATH` for a bare name.

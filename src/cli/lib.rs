@@ -36,7 +36,7 @@ use serde_json::Map;
 use crate::config::{Action, Config};
 use base::{
     telemetry,
-    tool::{print, suggestion},
+    tool::{succeed, suggestion},
 };
 
 /// Exit status of Go's `flag` package for invalid flags.
@@ -59,7 +59,7 @@ pub fn run(args: Vec<OsString>, other_commands: &[&'static str]) -> anyhow::Resu
         Some(_) | None => {}
     }
     match Config::from_args(args) {
-        Ok(Action::Print(text)) => Ok(print(&text)),
+        Ok(Action::Print(text)) => Ok(succeed(&text)),
         Ok(Action::Serve(config, warnings)) => Ok(serve::run(*config, &warnings)),
         Err(error) => Ok(report_config_error(&error)),
     }

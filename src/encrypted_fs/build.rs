@@ -7,6 +7,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let headers = Path::new(&env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?).join("rocksdb/include");
     let mut build = cc::Build::new();
     // As system headers, so that only this crate's warnings are shown.
-    build.cpp(true).std("c++20").flag("-isystem").flag(headers).define("NDEBUG", None);
+    build.cpp(true).std("c++23").flag("-isystem").flag(headers).define("NDEBUG", None);
     Ok(build.debug(false).file("file_system.cc").try_compile("orrery_encrypted_fs")?)
 }

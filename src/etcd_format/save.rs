@@ -50,10 +50,10 @@ pub fn save_portable(
     let mut members = Members::read(snapshot)?;
     members.versions.cluster = members.versions.cluster.map(|version| version.min(STRICT_VERSION));
     write(snapshot, members, BufWriter::new(out))?.0.flush()?;
-    let mut digest = Sha256::new();
+    let mut digest = digest_io::IoWrapper(Sha256::new());
     file.rewind()?;
     io::copy(&mut file, &mut digest)?;
-    file.write_all(&digest.finalize())?;
+    file.write_all(&digest.0.finalize())?;
     Ok(file.sync_all()?)
 }
 

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{
     sync::{Semaphore, mpsc},
     time::{Instant, timeout_at},

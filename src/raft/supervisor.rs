@@ -21,7 +21,7 @@ use std::{
 };
 
 use openraft::{Config, async_runtime::watch::WatchReceiver};
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,

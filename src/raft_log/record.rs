@@ -197,7 +197,7 @@ impl Frame {
 /// segment offset of `bytes` and must be a multiple of [`ALIGNMENT`].
 pub fn find_marks(bytes: &[u8], start: u64, salt: u64) -> impl Iterator<Item = SyncMark> {
     let pattern = salt.to_le_bytes();
-    let words = bytes.chunks_exact(ALIGNMENT).enumerate();
+    let words = bytes.as_chunks::<ALIGNMENT>().0.iter().enumerate();
     words.filter(move |(_, word)| **word == pattern).filter_map(move |(word, _)| {
         let pos = word * ALIGNMENT;
         let mark = take_mark(bytes.get(pos..pos + MARK_PAYLOAD_BYTES)?)?;

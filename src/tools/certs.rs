@@ -136,11 +136,11 @@ impl Leaf<'_> {
 /// Runs the command. `args` must start with `certs`.
 pub(crate) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args = match parse(args).map_err(|err| anyhow!("certs: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let issued = generate(&args).context("certs")?;
-    Ok(base::tool::print(&format!("{issued} certificates issued in {}\n", args.out.display())))
+    Ok(base::tool::succeed(&format!("{issued} certificates issued in {}\n", args.out.display())))
 }
 
 /// Issues the missing or outdated certificates and returns their number, excluding CAs. Checks all

@@ -178,7 +178,7 @@ enum FaultCommand {
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let raw_args = args.clone();
     let args: Arguments = match parse(args).map_err(|err| anyhow!("chaos: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
         Invocation::Run(args) => args,
     };
     ensure!(

@@ -39,12 +39,12 @@ pub(super) struct Arguments {
 /// Runs the command. `args` must start with `down`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args: Arguments = match parse(args).map_err(|err| anyhow!("down: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let output = ClusterDir::new(&args.output).context("down")?;
     let text = down(&output, args.keep_data).context("down")?;
-    Ok(base::tool::print(&text))
+    Ok(base::tool::succeed(&text))
 }
 
 pub(super) fn down(output: &ClusterDir, keep_data: bool) -> anyhow::Result<String> {

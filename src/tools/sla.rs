@@ -128,7 +128,7 @@ fn levels(text: &str) -> Result<Levels, String> {
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let matches = Arguments::command().try_get_matches_from(&args);
     let mut args: Arguments = match parse(args).map_err(|err| anyhow!("sla: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
         Invocation::Run(args) => args,
     };
     // ETCDCTL_ENDPOINTS alone must not direct the load at another cluster.

@@ -82,7 +82,7 @@ impl Target {
 /// Runs the command. `arguments` must start with `status`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let outcome = tool::parse::<Arguments>(arguments).and_then(|parsed| match parsed {
-        Invocation::Print(text) => Ok(tool::print(&text)),
+        Invocation::Print(text) => Ok(tool::succeed(&text)),
         Invocation::Run(arguments) => arguments.run(),
     });
     Ok(outcome.unwrap_or_else(|failure| {
@@ -114,8 +114,7 @@ impl Arguments {
                 }
                 (Format::Table, Some(_)) => screen::render(&health, self.all) + "\n",
             };
-            let text = tool::terminal::escape(&text);
-            let is_open = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_ok();
+            let is_open = tool::try_print(&text);
             match self.watch.filter(|_| is_open) {
                 Some(interval) => std::thread::sleep(interval),
                 None => return Ok(exit_status(health.verdict)),

@@ -197,7 +197,7 @@ impl Arguments {
 /// Runs the command. The first argument is `up`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args: Arguments = match parse(args).map_err(|err| anyhow!("up: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let log = Log::start();
@@ -214,7 +214,7 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
         runtime.block_on(rate_limit::apply_in(output.dir(), change)).context("up: throughput")?;
     }
     let state = runtime.block_on(bootstrap::refresh_priorities(&output, state));
-    Ok(base::tool::print(&next_steps(&args.output, &state)))
+    Ok(base::tool::succeed(&next_steps(&args.output, &state)))
 }
 
 fn up(args: &Arguments, output: &ClusterDir, log: &Log) -> anyhow::Result<State> {

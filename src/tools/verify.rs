@@ -89,7 +89,7 @@ impl From<anyhow::Result<String>> for Outcome {
 /// Runs the command. The first argument is `verify`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args: Arguments = match parse(args).map_err(|err| anyhow!("verify: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let output = ClusterDir::new(&args.output).context("verify")?;

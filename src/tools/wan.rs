@@ -81,7 +81,7 @@ pub(crate) struct Emulator {
 /// Runs the command. The first argument is `wan`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args: Arguments = match parse(args).map_err(|err| anyhow!("wan: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::print(&text)),
+        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let topology = read(&args).context("wan")?;

@@ -9,7 +9,7 @@ build() {
     rm -rf "$1/redirected"
     cp -rT "$suites_dir/go" "$1"
     sed -i "s,go.etcd.io/etcd/client/v3,$3," "$1"/*.go "$1"/redirected/*.go
-    printf 'module client\n\ngo 1.26.0\n\nrequire %s\n' "${2/@/ }" >"$1/go.mod"
+    printf 'module client\n\ngo 1.27.0\n\nrequire %s\n' "${2/@/ }" >"$1/go.mod"
     go -C "$1" build -mod=mod -trimpath -ldflags='-s -w' -o client .
     go -C "$1" build -mod=mod -trimpath -ldflags='-s -w' -o redirected-client ./redirected
 }

@@ -5,8 +5,6 @@ shopt -s inherit_errexit
 
 helm_controller=1.7.3 source_controller=1.10.3
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/tools/flux-$helm_controller-$source_controller
-# The controller needs a newer Go than the tests do.
-export GOTOOLCHAIN=go1.27.3
 
 # download MODULE@VERSION: prints its directory.
 download() {

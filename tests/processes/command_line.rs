@@ -35,6 +35,21 @@ fn run(dir: &Path, arguments: &[&str]) -> Output {
     orrery(dir).args(arguments).output().unwrap()
 }
 
+#[test]
+fn lost_output_is_a_failure() {
+    let dir = TempDir::new().unwrap();
+    for arguments in [&["--version"][..], &["certs", "--out", "certs"]] {
+        let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let output = orrery(dir.path()).args(arguments).stdout(full).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{error}");
+        assert!(error.contains("output could not be written: No space left"), "{error}");
+    }
+    let (reader, closed) = std::io::pipe().unwrap();
+    drop(reader);
+    assert!(orrery(dir.path()).arg("--help").stdout(closed).status().unwrap().success());
+}
+
 /// Flags for OS-assigned ports, so that tests do not collide.
 const ANY_PORTS: [&str; 6] = [
     "--listen-client-urls",

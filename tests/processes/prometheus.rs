@@ -201,7 +201,7 @@ async fn alerts_on_frequent_leader_changes() {
 
     let mut client = cluster.client(0).await;
     let load = tokio::spawn(async move {
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             // Writes may fail briefly during a leader change.
             let _ = client.put("key", number.to_string(), None).await;
             sleep(Duration::from_millis(20)).await;
@@ -242,7 +242,7 @@ async fn traffic(cluster: &Cluster) -> tokio::task::JoinHandle<()> {
     let mut events = client.watch("key", watch).await.unwrap();
     let mut other = cluster.client(1).await;
     tokio::spawn(async move {
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             let key = format!("key{}", number % 10);
             let put = client.put(key.clone(), number.to_string(), None).await.unwrap();
             other.get(key, None).await.unwrap();

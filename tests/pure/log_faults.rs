@@ -16,7 +16,7 @@ use base::{
 use bytes::Bytes;
 use futures::{FutureExt, executor::LocalPool, task::LocalSpawnExt};
 use raft_log::{Entry, EntryKind, Error, Fault, FaultyFs, Log, Options, State};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use key_streams::KeyStreams;
 

@@ -22,7 +22,7 @@ use base::{
 };
 use bytes::Bytes;
 use node::Freshness;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use state_machine::Rejection;
 use tokio::time::{sleep, timeout};
 

@@ -23,7 +23,7 @@ use member::{CorruptionConfig, ExitReason, Options, RunningNode, TimingPolicy};
 use node::{HealthState, Labels, Role};
 use raft::Formats;
 use raft_log::{Fault, FaultyFs, FileSystem};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use settings::Settings;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, RngSeed, Runtime};

@@ -1,6 +1,6 @@
 //! The nemesis: derives the kinds, timing and targets of a run's faults from the seed.
 
-use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
 use super::machine::{Bug, Crash, Disks, MEMBERS};
 

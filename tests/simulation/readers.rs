@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::{proto::etcdserverpb::RangeRequest, types::Revision};
 use node::{Freshness, StalenessBound};
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::sleep;
 
 use super::{clients::ClientContext, machine::MEMBERS};

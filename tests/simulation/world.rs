@@ -20,7 +20,7 @@ use base::types::{Format, MemberId, Timing};
 use node::Role;
 use raft_log::FaultyFs;
 use rand::{
-    Rng, SeedableRng,
+    RngExt, SeedableRng,
     rngs::StdRng,
     seq::{IndexedRandom, SliceRandom},
 };

@@ -25,6 +25,10 @@ pub(crate) const TASKS: &[Task] = &[
     task("profile", "record the profile that guides the optimization (45 minutes)", record_profile),
 ];
 
+/// The version of clang and of the stored profile's format: the newest that Debian 12 has. The
+/// later LLVM of rustc reads that format too.
+const LLVM: &str = "22";
+
 /// How the Rust code and RocksDB are compiled.
 pub(crate) struct Settings {
     /// These replace the flags of `.cargo/config.toml`.
@@ -167,17 +171,14 @@ fn unpack_profile(sh: &Shell, given: &Path, dir: &Path) -> anyhow::Result<()> {
     Ok(fs::write(dir.join("functions.txt"), Vec::from_iter(names).join("\n") + "\n")?)
 }
 
-/// Returns the command of an LLVM tool with the major version of rustc's LLVM, because the profile
-/// format changes between versions. Installs Debian's `package` if necessary.
+/// Returns the command of an LLVM tool of version [`LLVM`]. Installs Debian's `package` if necessary.
 fn llvm_tool(sh: &Shell, tool: &str, package: &str) -> anyhow::Result<String> {
-    let version = rustc_detail(sh, "LLVM version")?;
-    let major = version.split('.').next().unwrap_or_default();
     let found = cmd!(sh, "{tool} --version").ignore_stderr().read();
-    if found.is_ok_and(|text| text.contains(&format!("version {major}."))) {
+    if found.is_ok_and(|text| text.contains(&format!("version {LLVM}."))) {
         return Ok(tool.to_owned());
     }
-    let program = format!("{tool}-{major}");
-    tools::install(sh, &[(&program, &format!("{package}-{major}"))])?;
+    let program = format!("{tool}-{LLVM}");
+    tools::install(sh, &[(&program, &format!("{package}-{LLVM}"))])?;
     Ok(program)
 }
 
@@ -188,18 +189,40 @@ fn record_profile(sh: &Shell) -> anyhow::Result<()> {
     let mut settings = Settings::new(Compiler::of_system(sh));
     settings.add_profile_flag(sh, "profile-generate")?;
     settings.export(sh);
-    let rocksdb = SourceBuild::new(sh, settings.rocksdb, &cache("rocksdb"))?;
-    rocksdb.run()?;
+    let rocksdb = instrumented_rocksdb(sh, settings.rocksdb)?;
     // With `--target`, the flags do not apply to build scripts.
     let (host, dir) = (rustc_detail(sh, "host")?, target(sh, "instrumented"));
     cmd!(sh, "cargo build --release --locked -p orrery --target {host} --target-dir {dir}")
-        .env("ROCKSDB_LIB_DIR", rocksdb.dir)
+        .env("ROCKSDB_LIB_DIR", &rocksdb)
         // Counters are inserted before link-time optimization, so that does not change the profile.
         .env("CARGO_PROFILE_RELEASE_LTO", "off")
         .env("CARGO_PROFILE_RELEASE_DEBUG", "false")
         .run()?;
-    let (profdata, stored) = (llvm_tool(sh, "llvm-profdata", "llvm")?, stored_profile(sh)?);
-    cmd!(sh, "deploy/pgo/train.sh {speed} {dir}/{host}/release/orrery {profdata} {stored}")
+    cmd!(sh, "rustup component add llvm-tools").run()?;
+    let sysroot = cmd!(sh, "rustc --print sysroot").read()?;
+    cmd!(sh, "deploy/pgo/train.sh {speed} {dir}/{host}/release/orrery")
+        .arg(stored_profile(sh)?)
+        .env("PROFDATA", llvm_tool(sh, "llvm-profdata", "llvm")?)
+        .env("RUST_PROFDATA", format!("{sysroot}/lib/rustlib/{host}/bin/llvm-profdata"))
+        .env("LD_LIBRARY_PATH", rocksdb)
         .run()?;
     Ok(())
+}
+
+/// Returns the directory of a RocksDB that records profiles. It is a shared library with its own
+/// profiling runtime, because the layout of the counters differs between clang's and rustc's LLVM.
+fn instrumented_rocksdb(sh: &Shell, compiler: Compiler) -> anyhow::Result<PathBuf> {
+    tools::install_packages(sh, [format!("libclang-rt-{LLVM}-dev").as_str()])?;
+    let clang = compiler.program.clone();
+    let archive = SourceBuild::new(sh, compiler, &cache("rocksdb"))?;
+    archive.run()?;
+    let dir = archive.dir.join("shared");
+    create_once(&dir, |work| {
+        cmd!(sh, "{clang} -shared -fprofile-generate -o {work}/librocksdb.so -Wl,--whole-archive")
+            .arg(archive.dir.join("librocksdb.a"))
+            .arg("-Wl,--no-whole-archive")
+            .run()?;
+        Ok(())
+    })?;
+    Ok(dir)
 }

@@ -88,7 +88,7 @@ fn total(balances: &Balances) -> i128 {
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng;
+    use rand::RngExt;
     use serde_json::{Value, json};
 
     use super::*;

@@ -89,7 +89,7 @@ fn check_monotonic(reads: &[(&Op, i64)], findings: &mut Findings) {
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng;
+    use rand::RngExt;
     use serde_json::json;
 
     use super::*;

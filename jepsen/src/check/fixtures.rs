@@ -1,6 +1,6 @@
 //! History builders and assertions for checker tests.
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 
 use super::{CheckResult, Verdict};

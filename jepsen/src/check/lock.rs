@@ -139,7 +139,7 @@ fn check_acquires(history: &History, findings: &mut Findings) {
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng;
+    use rand::RngExt;
     use serde_json::{Value, json};
 
     use super::*;

@@ -110,7 +110,7 @@ pub fn check_serializable(history: &History) -> CheckResult {
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng;
+    use rand::RngExt;
     use serde_json::json;
 
     use super::*;

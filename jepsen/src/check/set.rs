@@ -155,7 +155,7 @@ fn brief(op: &Op) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng;
+    use rand::RngExt;
     use serde_json::json;
 
     use super::*;

@@ -223,7 +223,7 @@ fn describe(kind: &str, anomaly: &Anomaly, ops: &[Op]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng;
+    use rand::RngExt;
 
     use super::*;
     use crate::check::fixtures::{fail, info, ok, sequence, simulate, unknown, valid, violated};

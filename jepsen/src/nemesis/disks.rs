@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use tokio::time::sleep;
 
 use super::{ActiveFault, Injector, Nemesis, START_DEADLINE};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{ActiveFault, Injector, Nemesis};
 use crate::{

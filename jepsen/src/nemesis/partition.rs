@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Result;
-use rand::{Rng, seq::SliceRandom};
+use rand::{RngExt, seq::SliceRandom};
 use tokio::time::sleep;
 
 use super::{ActiveFault, Injector, Nemesis, START_DEADLINE};

@@ -1,7 +1,7 @@
 //! Bank workload: atomic transfers between accounts, which conserve the total.
 
 use base::proto::etcdserverpb::{RangeRequest, RangeResponse};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::{Worker, guarded};

@@ -1,7 +1,7 @@
 //! Counter workload: adds implemented as a read followed by compare-and-swap.
 
 use base::proto::etcdserverpb::RangeResponse;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::{Worker, guarded};

@@ -8,7 +8,7 @@ use base::proto::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 use tokio::time::sleep;
 

@@ -7,7 +7,7 @@ use base::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     PutRequest, PutResponse,
 };
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 use tokio::time::sleep;
 

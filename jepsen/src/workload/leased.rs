@@ -6,7 +6,7 @@ use std::{convert::Infallible, time::Duration};
 use base::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
 };
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use super::Worker;

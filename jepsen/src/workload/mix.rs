@@ -8,7 +8,7 @@ use base::proto::etcdserverpb::{
     range_request::{SortOrder, SortTarget},
     request_op::Request,
 };
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::{Worker, guarded};

@@ -1,7 +1,7 @@
 //! Register workload, modelled on Jepsen's etcd test.
 
 use base::proto::etcdserverpb::{PutResponse, RangeResponse};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::{Worker, guarded};

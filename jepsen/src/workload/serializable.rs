@@ -1,7 +1,7 @@
 //! Serializable read workload: writes increasing values, with each client pinned to one member.
 
 use base::proto::etcdserverpb::{PutResponse, RangeRequest, RangeResponse};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::{Worker, guarded};

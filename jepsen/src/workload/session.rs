@@ -6,7 +6,7 @@
 //! value.
 
 use base::proto::etcdserverpb::{PutResponse, RangeResponse};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::{Worker, guarded};

@@ -1,7 +1,7 @@
 //! Set workload: each element is a key that is written once.
 
 use base::proto::etcdserverpb::{PutResponse, RangeResponse};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::{Worker, guarded};

@@ -7,7 +7,7 @@ use base::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutResponse, WatchCreateRequest,
     watch_create_request::FilterType,
 };
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use serde_json::json;
 
 use super::{Worker, guarded};

@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use nfq::{Message, Queue, Verdict};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::network::QUEUE;

@@ -52,7 +52,7 @@ impl Histogram {
         inner.counts[bucket].fetch_add(1, Ordering::Relaxed);
         let add = |bits: u64| Some((f64::from_bits(bits) + value).to_bits());
         // Cannot fail: the closure always returns `Some`.
-        let _ = inner.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let _ = inner.sum.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     /// Returns the observations so far.

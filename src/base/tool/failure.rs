@@ -41,7 +41,7 @@ pub fn failed(error: impl Display) -> Failure {
 /// Prints a tool's output, or its error in etcdctl's format, and returns the exit code.
 pub fn finish(outcome: Result<String, Failure>) -> anyhow::Result<ExitCode> {
     match outcome {
-        Ok(text) => Ok(super::print(&text)),
+        Ok(text) => Ok(super::succeed(&text)),
         Err(Failure { exit, message, .. }) => {
             crate::eprintln!("Error: {message}");
             Ok(ExitCode::from(exit as u8))

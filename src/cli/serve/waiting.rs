@@ -136,7 +136,7 @@ async fn show_in_systemd(mut reason: watch::Receiver<String>) -> Infallible {
             shown = text;
         }
         if reason.changed().await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
     }
 }

@@ -28,7 +28,7 @@ mod rules;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 
 pub use self::rules::NewCluster;

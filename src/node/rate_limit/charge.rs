@@ -105,7 +105,7 @@ impl Charge {
             largest.estimate = largest.estimate.max(min_cost);
         }
         let (meter, connection) = (Meter::new(payers.tenants.segments.clone()), flow.0);
-        let flow = Some(flow).filter(|_| !payers.tenants.budgets.observe);
+        let flow = (!payers.tenants.budgets.observe).then_some(flow);
         let stage = Stage::Waiting;
         let mut charge =
             Charge { payers, method, priority, min_cost, connection, meter, shares, stage };

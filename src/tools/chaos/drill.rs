@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::signal::unix::Signal as Signals;
 
 use super::{
@@ -99,7 +99,7 @@ impl Drill {
             Kind::IsolateMember => Target::IsolateMember(pick(members.choose(rng))),
             Kind::Slow => Target::Slow(pick(regions.choose(rng)), SLOW_LATENCY),
             Kind::Cut => {
-                let mut pair = regions.choose_multiple(rng, 2).cloned();
+                let mut pair = regions.sample(rng, 2).cloned();
                 let (from, to) = (pair.next().unwrap_or_default(), pair.next().unwrap_or_default());
                 Target::Cut(from, to)
             }

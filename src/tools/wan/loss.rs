@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// Linux's retransmission timeout exceeds the round-trip time by at least this much.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);

@@ -1,3 +1,3 @@
 module go.etcd.io/etcd/cache/v3
 
-go 1.26.0
+go 1.27.0

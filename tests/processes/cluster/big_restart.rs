@@ -93,7 +93,7 @@ fn key(number: usize) -> String {
 }
 
 fn value(number: usize) -> Vec<u8> {
-    use rand::{RngCore, SeedableRng, rngs::StdRng};
+    use rand::{Rng, SeedableRng, rngs::StdRng};
     let mut value = vec![0; VALUE_BYTES];
     StdRng::seed_from_u64(number as u64).fill_bytes(&mut value);
     value

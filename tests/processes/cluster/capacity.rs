@@ -3,7 +3,7 @@
 use std::fs;
 
 use etcd_client::GetOptions;
-use rand::RngCore;
+use rand::Rng;
 
 use super::listed::Listed;
 use testkit::wait::until;

@@ -48,7 +48,6 @@ async fn survives_kills(victims: Victims) {
     report(&format!("kill -9 of {victims:?}"), &record);
 }
 
-#[expect(clippy::print_stdout, reason = "test summary")]
 fn report(label: &str, record: &Record) {
     println!(
         "{label}, {} rounds: {} acknowledged writes verified, {} of unknown outcome, revision {}",

@@ -45,8 +45,8 @@ async fn check_grants_visible(rounds: usize) {
 async fn write(endpoint: String) {
     let mut client = testkit::members::client(&endpoint).await;
     let value = vec![0; 20_000];
-    for round in 0.. {
-        client.put(format!("{endpoint}/{}", round % 100), value.clone(), None).await.unwrap();
+    for round in (0..100).cycle() {
+        client.put(format!("{endpoint}/{round}"), value.clone(), None).await.unwrap();
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use etcd_client::{Txn, TxnOp};
 use futures::{StreamExt, future::join_all};
 use prost::Message;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
 use tower::ServiceExt;
 

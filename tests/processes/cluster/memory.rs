@@ -11,7 +11,7 @@ use std::{
 
 use etcd_client::{GetOptions, Txn, TxnOp};
 use futures::{StreamExt, stream};
-use rand::RngCore;
+use rand::Rng;
 
 use testkit::{
     http, machine,

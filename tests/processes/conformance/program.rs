@@ -15,7 +15,7 @@ use base::proto::{
     v3lockpb::LockRequest,
 };
 use bytes::Bytes;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::{
     random_txn,

@@ -5,7 +5,7 @@ mod encoder;
 
 use std::{env, sync::Arc};
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use rustls::{
     ClientConfig, RootCertStore,
     crypto::aws_lc_rs,

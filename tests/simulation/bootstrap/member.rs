@@ -21,7 +21,7 @@ use member::{
 use node::Labels;
 use raft::{Formats, Workers};
 use raft_log::FaultyFs;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use settings::Settings;
 use store::membership::ids;
 

@@ -11,7 +11,7 @@ use member::{
     admin::{self, JoinPolicy},
 };
 use raft_log::{FaultyFs, FileSystem, segment};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Crash, MEMBERS, Machine, host, id, log_options};
 

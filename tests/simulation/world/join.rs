@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{
     super::machine::{Bug, Crash, MEMBERS, VOTERS, host},

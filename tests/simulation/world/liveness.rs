@@ -12,7 +12,7 @@ use base::{
     types::LeaseId,
 };
 use node::Freshness;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
 use super::{Action, FAULTS_FROM_MS, FAULTS_UNTIL_MS, Failure, Report, World, run_with};

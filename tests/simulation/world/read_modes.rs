@@ -8,7 +8,7 @@ use base::{
     types::Format,
 };
 use node::Freshness;
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use tokio::time::sleep;
 
 use super::{Action, FAULTS_FROM_MS, FAULTS_UNTIL_MS, Failure, Report, World, run_with};

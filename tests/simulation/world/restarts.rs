@@ -3,7 +3,7 @@
 
 use base::proto::etcdserverpb::RangeRequest;
 use node::Freshness;
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 
 use super::World;
 use crate::{

@@ -1,7 +1,7 @@
 //! Mixed-version clusters: some runs upgrade and downgrade members one at a time under faults.
 
 use base::types::Format;
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 
 use super::{
     super::machine::{Crash, MEMBERS},

@@ -62,7 +62,7 @@ pub(crate) const TASKS: &[Task] = &[
     task("suites", "other projects' test suites, compared with etcd (SUITES=tooz)", |sh| {
         Ok(script(sh, "tests/suites/run.sh")?.args(words(sh, "SUITES")).run()?)
     }),
-    task("jetcd", "jetcd with TLS and authentication (needs a JDK and Maven)", |sh| {
+    task("jetcd", "jetcd with TLS and authentication (needs Java 25 and Maven)", |sh| {
         Ok(sh.cmd("tests/jetcd/run.sh").arg(tested(sh)?).run()?)
     }),
     task("etcd-suite", "etcd's tests/common (TESTS takes a pattern of `go test -run`)", |sh| {

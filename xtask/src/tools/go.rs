@@ -9,7 +9,7 @@ use xshell::{Shell, cmd};
 use crate::task::{cache, create_once};
 
 /// The toolchain that is downloaded if the system's cannot build `tests/go.mod`.
-const VERSION: &str = "1.26.8";
+const VERSION: &str = "1.27.5";
 
 /// Installs Debian's Go if there is none. It may be too old for anything but [`install`].
 pub(crate) fn install_any(sh: &Shell) -> anyhow::Result<()> {

@@ -140,7 +140,6 @@ impl JsonSplitter {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
     use prost_reflect::DescriptorPool;
 
     use super::*;

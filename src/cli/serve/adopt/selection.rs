@@ -55,7 +55,7 @@ pub(super) fn next(own: Claim, others: &[Claim], voters: &[u64]) -> Action {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Tests that apply the generated transactions to a second store, which stands in for the source.
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::*;
 use base::{

@@ -1,7 +1,7 @@
 //! Tests the result and the read cost of the permission check on a lease's keys.
 
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::*;
 use crate::permission::Authorizer;

@@ -1,7 +1,7 @@
 //! Random byte-level mutation of valid messages.
 
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 /// Maximum bytes inserted by one mutation.
 const INSERT_MAX: usize = 16;

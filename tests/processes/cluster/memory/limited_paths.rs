@@ -4,7 +4,7 @@ use std::{fs, process};
 
 use etcd_client::{Client, DeleteOptions, GetOptions, SortOrder, SortTarget, Txn, TxnOp};
 use futures::future::join_all;
-use rand::RngCore;
+use rand::Rng;
 use tonic::Streaming;
 
 use super::{Cgroup, start_in};
