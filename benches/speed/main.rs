@@ -33,6 +33,10 @@ use testkit::results::Record;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+// It only selects features, which cargo would report as unused.
+#[cfg(test)]
+use workspace_hack as _;
+
 /// Timeout for one run of one scenario on one server.
 const RUN_TIMEOUT: Duration = Duration::from_hours(2);
 
@@ -130,7 +134,8 @@ async fn measure(case: &Scenario, args: &Args, cores: Cores) -> anyhow::Result<V
         }
         for (server, rounds) in order {
             let (size, benchmark) = (args.size, args.benchmark.clone());
-            let env = Env { server: server.clone(), benchmark, size, cores };
+            let env =
+                Env { orrery: args.ours.clone(), server: server.clone(), benchmark, size, cores };
             let metrics = timeout(RUN_TIMEOUT, (case.measure)(&env)).await;
             let metrics = metrics.context("timed out").flatten();
             rounds.push(metrics.with_context(|| format!("{}, {}", case.name, server.display()))?);

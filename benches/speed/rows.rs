@@ -78,7 +78,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         title: "As `put`, with mutual TLS",
         length: Length::Minutes,
         has_baseline: true,
-        measure: |env| Box::pin(requests::put(env, Setup::secure(3))),
+        measure: |env| Box::pin(requests::put(env, Setup::secured_by(&env.orrery, 3))),
     },
     Scenario {
         name: "put-compacted",
@@ -106,7 +106,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         title: "As `txn`, with mutual TLS",
         length: Length::Minutes,
         has_baseline: true,
-        measure: |env| Box::pin(requests::txn(env, Setup::secure(3))),
+        measure: |env| Box::pin(requests::txn(env, Setup::secured_by(&env.orrery, 3))),
     },
     Scenario {
         name: "txn-paced",
@@ -127,7 +127,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         title: "As `get`, with mutual TLS",
         length: Length::Minutes,
         has_baseline: true,
-        measure: |env| Box::pin(requests::get(env, Setup::secure(3))),
+        measure: |env| Box::pin(requests::get(env, Setup::secured_by(&env.orrery, 3))),
     },
     Scenario {
         name: "benchmark",

@@ -73,6 +73,8 @@ impl Cores {
 /// Configuration for one run of a scenario on one server.
 #[derive(Clone)]
 pub(crate) struct Env {
+    /// Generates the certificates, also if the server is etcd.
+    pub(crate) orrery: PathBuf,
     pub(crate) server: PathBuf,
     /// Path to etcd's `benchmark` tool.
     pub(crate) benchmark: PathBuf,

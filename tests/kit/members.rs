@@ -84,9 +84,14 @@ impl Setup {
 
     /// Like `new`, with mutual TLS for clients and peers.
     pub fn secure(size: usize) -> Setup {
+        Setup::secured_by(&crate::orrery(), size)
+    }
+
+    /// Like `secure`, with certificates from this binary. Cargo builds none for the benchmarks.
+    pub fn secured_by(orrery: &Path, size: usize) -> Setup {
         let mut setup = Setup::new(size);
         let dir = setup.root.path().join(CERTIFICATES);
-        let status = Command::new(crate::orrery())
+        let status = Command::new(orrery)
             .args(["certs", "--host", "127.0.0.1", "--out", path_str(&dir)])
             .stdout(Stdio::null())
             .status();

@@ -18,6 +18,10 @@ use anyhow::{Context, bail};
 
 use crate::task::{Task, task};
 
+// It only selects features, which cargo would report as unused.
+#[cfg(test)]
+use workspace_hack as _;
+
 /// All tasks, by subject.
 const GROUPS: &[(&str, &[Task])] = &[
     ("Running", local::TASKS),
