@@ -17,12 +17,12 @@ pub mod wait;
 
 use std::path::PathBuf;
 
-/// Returns the path of the `orrery` binary that cargo built alongside the current executable.
+/// Returns the path of the `orrery` binary that cargo has built for the running test or benchmark.
 pub fn orrery() -> PathBuf {
-    let exe = std::env::current_exe().expect("current executable has a path");
-    // Cargo puts tests into deps/.
-    let target_dir = exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
-    target_dir.expect("executable has a parent directory").join("orrery")
+    // The programs of other packages get no variable, and are beside the server.
+    let beside =
+        || std::env::current_exe().expect("this program has a path").with_file_name("orrery");
+    std::env::var_os("CARGO_BIN_EXE_orrery").map_or_else(beside, PathBuf::from)
 }
 
 /// Wraps `message` in a gRPC request that carries an auth token.

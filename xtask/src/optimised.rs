@@ -171,7 +171,7 @@ fn unpack_profile(sh: &Shell, given: &Path, dir: &Path) -> anyhow::Result<()> {
     Ok(fs::write(dir.join("functions.txt"), Vec::from_iter(names).join("\n") + "\n")?)
 }
 
-/// Returns the command of an LLVM tool of version [`LLVM`]. Installs Debian's `package` if necessary.
+/// Returns the command of an LLVM tool of version [`LLVM`]. Installs Debian's `package` if needed.
 fn llvm_tool(sh: &Shell, tool: &str, package: &str) -> anyhow::Result<String> {
     let found = cmd!(sh, "{tool} --version").ignore_stderr().read();
     if found.is_ok_and(|text| text.contains(&format!("version {LLVM}."))) {

@@ -173,7 +173,7 @@ fn clean_path(path: &str) -> Option<String> {
 
 fn redirect(uri: &Uri, path: &str) -> Response {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    let target = HeaderValue::try_from(format!("{path}{query}"));
+    let target = HeaderValue::try_from(format!("{path}{query}").into_bytes());
     match target {
         Ok(target) => {
             (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, target)]).into_response()

@@ -14,7 +14,7 @@ fn bounded(ms: Option<u64>, revisions: Option<u64>) -> Consistency {
 fn headers(text: &str) -> HeaderMap {
     let headers = text.split(", ").filter(|s| !s.is_empty()).map(|header| {
         let (name, value) = header.split_once(": ").unwrap();
-        (name.parse::<HeaderName>().unwrap(), value.parse::<HeaderValue>().unwrap())
+        (name.parse::<HeaderName>().unwrap(), HeaderValue::from_bytes(value.as_bytes()).unwrap())
     });
     let mut map = HeaderMap::new();
     for (name, value) in headers {
