@@ -38,7 +38,7 @@ fn run(dir: &Path, arguments: &[&str]) -> Output {
 #[test]
 fn lost_output_is_a_failure() {
     let dir = TempDir::new().unwrap();
-    for arguments in [&["--version"][..], &["certs", "--out", "certs"]] {
+    for arguments in [&["--version"][..], &["certs", "--host", "localhost", "--out", "."]] {
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let output = orrery(dir.path()).args(arguments).stdout(full).output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr);

@@ -63,7 +63,7 @@ impl CertificateAuthority {
         let files = named_pair(dir, name);
         let is_new = !files.cert.exists() && !files.key.exists();
         if is_new {
-            let key_pair = KeyPair::generate()?;
+            let key_pair = new_key()?;
             let mut params = ca_params(validity)?;
             params.distinguished_name.push(DnType::CommonName, common_name);
             let certificate = params.self_signed(&key_pair)?;
@@ -151,7 +151,7 @@ impl CertificateAuthority {
         }
         params.distinguished_name.push(DnType::CommonName, name);
         params.use_authority_key_identifier_extension = self.has_key_identifier;
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let certificate = self.fix_issuer(params.signed_by(&key, &self.issuer)?.der())?;
         let pair = named_pair(dir, name);
         write(&pair.key, &key.serialize_pem(), 0o600)?;
@@ -255,7 +255,7 @@ pub(super) fn self_signed(dir: &Path, hosts: &[String], years: u32) -> Result<Ce
     }
     let io_err = |error| Error::Write { path: dir.to_owned(), error };
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_err)?;
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let mut params = params(hosts, YEAR * years, Usage::Both)?;
     params.distinguished_name.push(DnType::OrganizationName, "orrery");
     let certificate = params.self_signed(&key)?;
@@ -296,6 +296,12 @@ pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> 
         .map_err(|error| Error::Write { path: path.to_owned(), error })
 }
 
+/// Generates a P-256 key. rcgen's default is P-384, whose handshakes are several times slower, and
+/// which cannot sign ES256 tokens.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -304,7 +310,7 @@ mod tests {
     fn covers_hosts_until_expiry() {
         let dir = tempfile::tempdir().unwrap();
         let (file, hosts) = (dir.path().join("a.crt"), ["m1".to_owned()]);
-        let key = KeyPair::generate().unwrap();
+        let key = new_key().unwrap();
         let mut params = params(&hosts, YEAR, Usage::Both).unwrap();
         let covers = |params: &CertificateParams, hosts: &[String]| {
             write(&file, &params.self_signed(&key).unwrap().pem(), 0o644).unwrap();

@@ -32,6 +32,16 @@ fn reissues_only_when_needed() {
 }
 
 #[test]
+fn keys_are_p256() {
+    let dir = TempDir::new().unwrap();
+    generate(&arguments(dir.path(), &["m1"])).unwrap();
+    for name in ["ca.key", "server.key", "peer.key", "etcdclient.key"] {
+        let key = rcgen::KeyPair::from_pem(&fs::read_to_string(dir.path().join(name)).unwrap());
+        assert_eq!(key.unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256, "{name}");
+    }
+}
+
+#[test]
 fn renewal_keeps_the_hosts_and_needs_the_cas() {
     let dir = TempDir::new().unwrap();
     let (out, hosts) = (dir.path(), ["*.m.local", "127.0.0.1", "::1"]);

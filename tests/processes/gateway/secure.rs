@@ -33,7 +33,7 @@ fn certificates(dir: &Path) {
     write("ca.crt", ca.self_signed(&ca_key).unwrap().pem());
     let issuer = Issuer::new(ca, ca_key);
     for (file, common_name) in [("server", None), ("named", Some("ann")), ("nameless", None)] {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
         certificate.distinguished_name = DistinguishedName::new();
         if let Some(name) = common_name {
