@@ -244,13 +244,13 @@ func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.
 	served := must(proxies.Issue("proxy"))
 	shown := []tls.Certificate{must(tls.LoadX509KeyPair(served.Certificate, served.Key))}
 	listener := must(tls.Listen("tcp", members.Loopback+":0", &tls.Config{Certificates: shown}))
-	proxy := serveRelay(t, listener, address, 0, true)
-	through, known := "--proxy-https=https://"+proxy.address(), "--proxy-cert="+proxies.Bundle()
-	w.refuses("proxy https://"+proxy.address()+": tls: failed to verify", showing(good, root, through, "--proxy-cert="+old.authority.Bundle())...)
+	proxy := startProxy(t, listener, address)
+	through, known := "--proxy-https=https://"+proxy.Address(), "--proxy-cert="+proxies.Bundle()
+	w.refuses("proxy https://"+proxy.Address()+": tls: failed to verify", showing(good, root, through, "--proxy-cert="+old.authority.Bundle())...)
 	w.order(showing(good, root, through, known, "--proxy-skip-range=10.0.0.0/8,127.0.0.0/8", "--dry-run")...)
-	expect(t, "connections past the proxy", proxy.made.Load(), int64(0))
+	expect(t, "connections past the proxy", proxy.Connections(), int64(0))
 	report := w.order(showing(good, root, through, known)...)
-	expect(t, "connections through the proxy", proxy.made.Load() > 0, true)
+	expect(t, "connections through the proxy", proxy.Connections() > 0, true)
 	expect(t, "certificates", len(report.Certificates), 3)
 	for _, secret := range []string{password("root"), "PRIVATE KEY"} {
 		told := must(w.Run("show", "-n", "old", "-o", "json")) + w.Members[0].LogEnd(1000)

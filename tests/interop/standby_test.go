@@ -103,7 +103,7 @@ func TestAStandbyCatchesUpOverCompactionsCutsAndRestarts(t *testing.T) {
 		return must(client.Put(ctx, "last", fmt.Sprint(round))).Header.Revision
 	}
 	write(0)
-	w.standBy(sourceAt(link.address()))
+	w.standBy(sourceAt(link.Address()))
 	here := newClient(t, w.Endpoints()[0])
 	count := func(options ...clientv3.OpOption) int64 {
 		options = append(options, clientv3.WithPrefix(), clientv3.WithCountOnly())
@@ -113,7 +113,7 @@ func TestAStandbyCatchesUpOverCompactionsCutsAndRestarts(t *testing.T) {
 	expect(t, "keys by a strong read at once", count(), int64(29))
 
 	// Cut off, it serves what it has, and no strong read.
-	link.cut(true)
+	link.Cut(true)
 	floor := write(2)
 	must(client.Compact(ctx, floor, clientv3.WithCompactPhysical()))
 	expect(t, "keys while it is cut off", count(clientv3.WithSerializable()), int64(29))
@@ -123,7 +123,7 @@ func TestAStandbyCatchesUpOverCompactionsCutsAndRestarts(t *testing.T) {
 		t.Fatal("a strong read without the source")
 	}
 	w.until("offline", hasStatus("Offline"))
-	link.cut(false)
+	link.Cut(false)
 	reached := func(revision int64) {
 		t.Helper()
 		w.until("in step", func(r members.Report) bool { return r.Standby.ComparedRevision >= revision })

@@ -183,7 +183,7 @@ func TestARollbackHoldsBackClientsThatOutrunTheSource(t *testing.T) {
 	old, w := startEtcd(t), startWatcher(t, 1)
 	// So far away, it takes 2.5 MiB of revisions a second at most.
 	link := startRelay(t, old.Members[0].Client.Address(), 50*time.Millisecond)
-	w.standBy(sourceAt(link.address()))
+	w.standBy(sourceAt(link.Address()))
 	w.order("cutover", "--quiet-for=0s")
 	l := startLoad(t, w.Endpoints())
 	l.addWriters(4, strings.Repeat("v", 16<<10))
@@ -250,7 +250,7 @@ func TestLeasesAndLargeRevisionsKeepTheSourceInStep(t *testing.T) {
 func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
 	old, w := startEtcd(t), startWatcher(t, 1, flags...)
 	link := startRelay(t, old.Members[0].Client.Address(), 0)
-	w.standBy(sourceAt(link.address()))
+	w.standBy(sourceAt(link.Address()))
 	client, there, ctx := newClient(t, w.Endpoints()...), newClient(t, old.Endpoints()...), deadline(t)
 	w.order("cutover", "--quiet-for=0s")
 	lease := must(client.Grant(ctx, 5)).ID
@@ -260,15 +260,15 @@ func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
 		return func() bool { return must(there.Get(ctx, "held")).Count == count }
 	}
 	eventually(t, patience, "the key is there", has(1))
-	link.cut(true)
+	link.Cut(true)
 	must(client.Put(ctx, "meanwhile", "v"))
 	eventually(t, patience, "the lease ends there", has(0))
-	link.cut(false)
+	link.Cut(false)
 	w.until("out of step", hasState("OutOfStep"))
 	// After a slow comparison the next is postponed, for longer than the lease would last in a restored source.
-	link.held.Lock()
+	deliver := link.Hold()
 	time.Sleep(2 * time.Second)
-	link.held.Unlock()
+	deliver()
 	time.Sleep(time.Second)
 	return old, w
 }
@@ -330,17 +330,17 @@ func TestAWriteThatMissesTheFenceIsNotLost(t *testing.T) {
 func losesALateWrite(t *testing.T, failpoints string) bool {
 	old, w := startEtcd(t), startBrokenWatcher(t, 3, failpoints, steady)
 	link := startRelay(t, old.Members[0].Client.Address(), 0)
-	w.standBy(sourceAt(link.address()))
+	w.standBy(sourceAt(link.Address()))
 	follower := w.Members[(w.leader()+1)%3]
 	late, ctx := newClient(t, follower.URL()), deadline(t)
 	must(late.Put(ctx, "first", "v"))
 	// From now on the leader has another way to the source, and the write is held on the old one.
-	link.held.Lock()
+	deliver := link.Hold()
 	outcome := make(chan error)
 	go func() { _, err := late.Put(ctx, "late", "v"); outcome <- err }()
 	w.order("connect", sourceAt(old.Endpoints()...))
 	w.order("cutover", "--quiet-for=0s")
-	link.held.Unlock()
+	deliver()
 	must(late.Put(ctx, "here", "v"))
 	return <-outcome == nil && must(late.Get(ctx, "late")).Count == 0
 }

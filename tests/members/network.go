@@ -3,7 +3,6 @@ package members
 import (
 	"encoding/binary"
 	"fmt"
-	"io"
 	"maps"
 	"math"
 	"net"
@@ -30,7 +29,7 @@ type Network struct {
 	// cutLinks has both directions of a link.
 	cutLinks map[[2]int]bool
 	delays   map[int]time.Duration
-	relays   []net.Listener
+	relays   []*Relay
 }
 
 // NewNetwork takes a function that returns each member's process, or nil for one that does not run. The network calls
@@ -61,57 +60,16 @@ func (n *Network) Attach(c *Cluster) error {
 
 // relay returns the address at which others reach a member's port.
 func (n *Network) relay(member int, port Port) (string, error) {
-	listener, err := net.Listen("tcp", Loopback+":0")
+	admit := func(near net.Conn) (func(), bool) {
+		from := n.caller(near)
+		return func() { n.wait(from, member) }, true
+	}
+	relay, err := StartRelay(port.Address(), RelayOptions{Admit: admit})
 	if err != nil {
 		return "", err
 	}
-	n.relays = append(n.relays, listener)
-	go func() {
-		for {
-			connection, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			go func() { n.carry(connection, n.caller(connection), member, port) }()
-		}
-	}()
-	return listener.Addr().String(), nil
-}
-
-func (n *Network) carry(near net.Conn, from, to int, port Port) {
-	defer near.Close()
-	n.wait(from, to)
-	far, err := net.Dial("tcp", port.Address())
-	if err != nil {
-		return
-	}
-	defer far.Close()
-	var directions sync.WaitGroup
-	directions.Go(func() { n.pump(far, near, from, to) })
-	directions.Go(func() { n.pump(near, far, from, to) })
-	directions.Wait()
-}
-
-func (n *Network) pump(into, out net.Conn, from, to int) {
-	buffer := make([]byte, 64<<10)
-	for {
-		count, err := out.Read(buffer)
-		n.wait(from, to)
-		if count > 0 {
-			if _, err := into.Write(buffer[:count]); err != nil {
-				out.Close()
-				return
-			}
-		}
-		if err == io.EOF {
-			_ = into.(*net.TCPConn).CloseWrite()
-			return
-		}
-		if err != nil {
-			into.Close()
-			return
-		}
-	}
+	n.relays = append(n.relays, relay)
+	return relay.Address(), nil
 }
 
 // wait holds what is sent between two members while one of them or their link is cut off, and for their delays.

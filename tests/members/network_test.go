@@ -8,26 +8,15 @@ import (
 )
 
 func TestSocketOfFindsTheDialingEnd(t *testing.T) {
-	check := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	listener, err := net.Listen("tcp", Loopback+":0")
-	check(err)
+	listener := must(net.Listen("tcp", Loopback+":0"))
 	defer listener.Close()
-	dialed, err := net.DialTCP("tcp", nil, listener.Addr().(*net.TCPAddr))
-	check(err)
+	dialed := must(net.DialTCP("tcp", nil, listener.Addr().(*net.TCPAddr)))
 	defer dialed.Close()
-	accepted, err := listener.Accept()
-	check(err)
+	accepted := must(listener.Accept())
 	defer accepted.Close()
-	file, err := dialed.File()
-	check(err)
+	file := must(dialed.File())
 	defer file.Close()
-	info, err := file.Stat()
-	check(err)
+	info := must(file.Stat())
 	want := fmt.Sprint(info.Sys().(*syscall.Stat_t).Ino)
 	if got, _ := socketOf(accepted); got != want {
 		t.Fatalf("got inode %q, want %s", got, want)

@@ -51,11 +51,11 @@ func (w *world) partition() {
 	if m == w.leader() {
 		m.Process.Send(syscall.SIGSTOP)
 	}
-	w.peerLinks[m].cut(true)
+	w.peerLinks[m].Cut(true)
 	w.writeSome()
 	m.Process.Send(syscall.SIGCONT)
 	w.diffAny()
-	w.peerLinks[m].cut(false)
+	w.peerLinks[m].Cut(false)
 }
 
 func (w *world) loseDisk() { w.replace(w.victim(w.stores)) }
@@ -67,7 +67,7 @@ func (w *world) replace(m *members.Member) {
 	check(os.RemoveAll(m.Argument("--data-dir")))
 	var urls []string
 	for _, l := range w.peerLinks {
-		urls = append(urls, l.url())
+		urls = append(urls, "http://"+l.Address())
 	}
 	m.Set("--join", strings.Join(urls, ","))
 	w.restart(m)
@@ -169,11 +169,11 @@ func (w *world) runTwin() {
 	twin.Environment = []string{"FAILPOINTS=" + w.failpoints}
 	// As in another network: until it has dropped the other members from its list, it must not reach them.
 	for _, l := range w.peerLinks {
-		l.cut(true)
+		l.Cut(true)
 	}
 	w.restart(twin)
 	for _, l := range w.peerLinks {
-		l.cut(false)
+		l.Cut(false)
 	}
 	for range 12 {
 		w.call(twin.URL, func(ctx context.Context, c *clientv3.Client) { must(c.Put(ctx, "/app/0", "twin")) })

@@ -59,7 +59,7 @@ func (w *world) startSource() {
 }
 
 func (w *world) connect() {
-	order := []string{"cluster", "connect", "--name=old", "--standby", "--source-endpoints=" + w.etcdLink.url()}
+	order := []string{"cluster", "connect", "--name=old", "--standby", "--source-endpoints=http://" + w.etcdLink.Address()}
 	if w.now().state["auth"] == "true" {
 		order = append(order, "--source-user=root:"+w.password)
 	}
@@ -163,12 +163,12 @@ func (w *world) untilReplayed() {
 
 // compactPastStandby is no loss of data, so the standby must catch up.
 func (w *world) compactPastStandby() {
-	w.etcdLink.cut(true)
+	w.etcdLink.Cut(true)
 	key := fmt.Sprint("/app/", w.random.IntN(6))
 	w.compactSource(w.writeAtSource(key, w.now().revision+3))
 	time.Sleep(time.Second)
 	missed := time.Now()
-	w.etcdLink.cut(false)
+	w.etcdLink.Cut(false)
 	w.record(func(s state) { s["key "+key] = keyContent("direct", 0) })
 	w.past[len(w.past)-1].at = missed
 	w.expectCurrent("after a compaction at the source")
@@ -178,14 +178,14 @@ func (w *world) compactPastStandby() {
 func (w *world) loseSourceWrites() {
 	file := w.saveSnapshot(w.etcd.URL)
 	w.writeSome()
-	w.etcdLink.cut(true)
+	w.etcdLink.Cut(true)
 	w.resetSource(pick(w, nil, []string{file}, []string{file, "--bump-revision=1000000", "--mark-compacted"})...)
 	if key, compacts := pick(w, "/first", "/foreign"), w.coin(); w.random.IntN(4) > 0 {
 		if revision := w.writeAtSource(key, w.now().revision+2); compacts {
 			w.compactSource(revision)
 		}
 	}
-	w.etcdLink.cut(false)
+	w.etcdLink.Cut(false)
 	var wrong map[string]string
 	w.until("the standby to notice", func() bool {
 		hasNoticed := w.is("OutOfStep")()
@@ -222,14 +222,14 @@ func (w *world) restoreOldSource() {
 func (w *world) replaceSource() {
 	w.compact()
 	w.writeSome()
-	w.etcdLink.cut(true)
+	w.etcdLink.Cut(true)
 	if w.coin() {
 		w.etcd.Set("--initial-cluster-token", "unrelated")
 	}
 	w.resetSource()
 	w.writeAtSource("/theirs", w.now().revision-1)
 	w.call(w.etcd.URL, func(ctx context.Context, c *clientv3.Client) { grantAs(ctx, c, 1<<40, 3) })
-	w.etcdLink.cut(false)
+	w.etcdLink.Cut(false)
 	var found state
 	expected := state{"key /theirs": keyContent("direct", 0), "auth": "false"}
 	if !within(patience/3, func() bool {
@@ -295,7 +295,7 @@ func (w *world) delayRequest() {
 	w.untilReplayed()
 	leader, key := w.leader(), fmt.Sprint("/delayed/", w.next())
 	w.avoid(leader)
-	deliver := w.etcdLink.delay()
+	deliver := w.etcdLink.HoldOpenRequests()
 	w.put(key, "v", clientv3.NoLease)
 	time.Sleep(300 * time.Millisecond)
 	leader.Process.Send(syscall.SIGSTOP)

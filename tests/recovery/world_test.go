@@ -47,12 +47,12 @@ type world struct {
 	// stores are the members that hold keys; asked is the one that clients and tools use.
 	stores    []*members.Member
 	asked     *members.Member
-	peerLinks map[*members.Member]*link
+	peerLinks map[*members.Member]*members.Relay
 	target    *objects.Store
 	backup    []string
 
 	etcd     *members.Member
-	etcdLink *link
+	etcdLink *members.Relay
 	stage    stage
 
 	past     []version
@@ -75,7 +75,7 @@ type acknowledgedPut struct {
 func newWorld(seed int, failpoints string) *world {
 	return &world{
 		random: rand.New(rand.NewPCG(uint64(seed), 0)), dir: must(os.MkdirTemp("", "orrery-recovery-")),
-		failpoints: failpoints, password: firstPassword, peerLinks: map[*members.Member]*link{},
+		failpoints: failpoints, password: firstPassword, peerLinks: map[*members.Member]*members.Relay{},
 		replaced: map[*members.Member]bool{},
 	}
 }
@@ -156,8 +156,8 @@ func (w *world) startCluster() {
 	var founders []string
 	for at, m := range w.cluster.Members {
 		w.peerLinks[m] = w.startLink(m.Peer.Address())
-		founders = append(founders, m.Name+"="+w.peerLinks[m].url())
-		m.Set("--initial-advertise-peer-urls", w.peerLinks[m].url())
+		founders = append(founders, m.Name+"=http://"+w.peerLinks[m].Address())
+		m.Set("--initial-advertise-peer-urls", "http://"+w.peerLinks[m].Address())
 		m.Audit()
 		w.setClock(m, 0)
 		m.Environment = []string{"LD_PRELOAD=" + os.Getenv("CLOCK_SHIM"), "ORRERY_CLOCK_OFFSET=" + clockFile(m), "FAILPOINTS=" + w.failpoints}
@@ -290,4 +290,11 @@ func report[T any](w *world, arguments ...string) (parsed T, ok bool) {
 	output, ok := w.order(append(arguments, "--output=json")...)
 	err := json.NewDecoder(strings.NewReader(output)).Decode(&parsed)
 	return parsed, ok && err == nil
+}
+
+// startLink starts a relay that stops with the world.
+func (w *world) startLink(to string) *members.Relay {
+	relay := must(members.StartRelay(to, members.RelayOptions{}))
+	w.cleanups = append(w.cleanups, relay.Close)
+	return relay
 }
