@@ -4,7 +4,7 @@
 #
 #   availability.sh [ROW...]     default: the rows that have no result for this commit
 #
-#   start, switch, kill, isolate, reads, members, faults, drill
+#   start, switch, kill, isolate, reads, members, restarts, faults, drill
 #                the scenarios of benches/regions (QUICK=1 shortens them and saves nothing)
 #   stability    leader changes on a lossy network (MINUTES=60)
 set -euo pipefail
@@ -34,7 +34,7 @@ stability() {
     row "leader changes in $minutes min of jitter, loss and load" "$changed" '<=' 0 ''
 }
 
-all=(start switch kill isolate reads members faults drill stability)
+all=(start switch kill isolate reads members restarts faults drill stability)
 for name; do
     [[ " ${all[*]} " == *" $name "* ]] || { echo "unknown row '$name'; valid rows: ${all[*]}" >&2; exit 2; }
 done

@@ -13,6 +13,7 @@ mod gaps;
 mod members;
 mod reads;
 mod report;
+mod restarts;
 mod results;
 mod start;
 
@@ -61,6 +62,8 @@ enum Scenario {
     Reads,
     /// Scaling from 3 to 5 members and back, under load
     Members,
+    /// Rolling restarts under load, compared with etcd
+    Restarts,
     /// Lost writes and consistency violations over 100 mixed faults
     Faults,
     /// One hour with a 10-minute region outage, compared with etcd
@@ -95,6 +98,7 @@ impl Scenario {
     fn minutes(self) -> u32 {
         match self {
             Scenario::Start => 1,
+            Scenario::Restarts => 3,
             Scenario::Switch | Scenario::Members => 4,
             Scenario::Kill => 22,
             Scenario::Isolate => 8,
@@ -112,6 +116,7 @@ impl Scenario {
             Scenario::Isolate => gaps::isolate(config).await,
             Scenario::Reads => reads::measure(config).await,
             Scenario::Members => members::measure(config).await,
+            Scenario::Restarts => restarts::measure(config).await,
             Scenario::Faults => faults::measure(config).await,
             Scenario::Drill => drill::measure(config).await,
         }

@@ -65,8 +65,6 @@ const SUITES: &[Task] = &[
             &Vec::from_iter(["builds", "-baseline", &baseline].into_iter().chain(options)),
         )
     }),
-    task("failover", "the write gap when the leader stops", |sh| failover(sh, "gap")),
-    task("rolling-restart", "failed requests during one", |sh| failover(sh, "rolling")),
     task("micro", "apply, range reads and log appends", micro),
 ];
 
@@ -138,11 +136,6 @@ fn cargo_bench<'a>(sh: &'a Shell, name: &str) -> anyhow::Result<Cmd<'a>> {
 fn regions(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
     let bench = cargo_bench(sh, "regions")?.env("COMMIT", measured_commit(sh)?);
     Ok(bench.env("ORRERY_BIN", shipped(sh)?).env("ETCD_BIN", peers(sh)?.join("etcd")))
-}
-
-fn failover(sh: &Shell, scenario: &str) -> anyhow::Result<()> {
-    let bench = cargo_bench(sh, "failover")?.arg(scenario);
-    Ok(bench.env("ORRERY_BIN", shipped(sh)?).env("ETCD_BIN", etcd(sh)?).run()?)
 }
 
 /// These link RocksDB from source, never the prebuilt one.
