@@ -207,13 +207,13 @@ async fn alerts_on_frequent_leader_changes() {
             sleep(Duration::from_millis(20)).await;
         }
     });
-    for _ in 0..6 {
+    for changes in 1..=6 {
         let leader = cluster.leader().await;
         let status = cluster.client((leader + 1) % 3).await.status().await.unwrap();
         let next = status.header().unwrap().member_id();
         cluster.client(leader).await.move_leader(next).await.unwrap();
-        // Allow a scrape, and some writes, under each leader.
-        sleep(Duration::from_secs(1)).await;
+        let seen = format!("min(etcd_server_leader_changes_seen_total) > {changes}");
+        prometheus.wait_for("the change is scraped", &seen).await;
     }
     prometheus.wait_only(&["etcdHighNumberOfLeaderChanges"]).await;
     load.abort();
@@ -326,9 +326,8 @@ impl Prometheus {
         until("Prometheus to be ready", async || {
             let output = fs::read_to_string(log).unwrap();
             assert!(self.process.try_wait().unwrap().is_none(), "Prometheus exited: {output}");
-            let is_ready = tokio::net::TcpStream::connect(self.address).await.is_ok()
-                && http::get(self.address, "/-/ready").await.status == 200;
-            expect(is_ready, output)
+            let response = http::try_get(self.address, "/-/ready").await;
+            expect(response.is_ok_and(|response| response.status == 200), output)
         })
         .await;
     }

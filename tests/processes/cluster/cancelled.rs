@@ -1,38 +1,53 @@
 //! Tests of calls that clients cancel while the call is waiting for other members.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions, LockOptions};
 use tokio::time::{sleep, timeout};
 
+use base::fs::stall::{Stall, StallControl, SyncDelay};
 use base::proto::throughput::{
     BudgetsSet, ThroughputShowRequest, throughput_client::ThroughputClient,
 };
 use testkit::{
+    http,
     members::{Cluster, Setup},
-    wait::{expect, until},
+    wait::{DEADLINE, expect, until},
 };
 
-/// Runs `call` while the `paused` members are stopped. Returns `None` if it blocked and was
-/// cancelled.
-async fn call_while_paused<T>(
-    cluster: &Cluster,
-    paused: &[usize],
-    call: impl Future<Output = T>,
-) -> Option<T> {
-    cluster.pause(paused);
-    let result = timeout(Duration::from_millis(250), call).await.ok();
-    // Let the stream reset reach the member.
-    sleep(Duration::from_millis(100)).await;
-    cluster.resume(paused);
-    result
+/// Returns the sum of all series of a member's metric.
+async fn metric(cluster: &Cluster, member: usize, name: &str) -> f64 {
+    let text = http::get(cluster.client_address(member), "/metrics").await.body;
+    let series = text.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+    series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
 }
 
-/// Starts `call` on the leader while the followers are paused, and cancels it. Returns once its
-/// proposal has been applied.
-async fn cancel<T>(cluster: &Cluster, leader: usize, call: impl Future<Output = T>) {
+/// Runs `call` until `proposed` completes, and waits until `member` has noticed its cancellation.
+async fn cancel_after(cluster: &Cluster, member: usize, call: impl Future, proposed: impl Future) {
+    tokio::select! {
+        _ = call => panic!("the call did not block"),
+        _ = proposed => {}
+    }
+    let metric = async |name| metric(cluster, member, name).await;
+    until("the member to notice the cancellation", async || {
+        let open =
+            metric("grpc_server_started_total").await - metric("grpc_server_handled_total").await;
+        expect(open == 0.0, format!("{open} calls are open"))
+    })
+    .await;
+}
+
+/// Starts `call` on the leader while the followers are paused, and cancels it once it has made a
+/// proposal. Returns once that has been applied.
+async fn cancel(cluster: &Cluster, leader: usize, call: impl Future) {
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
-    assert!(call_while_paused(cluster, &followers, call).await.is_none(), "call did not block");
+    let proposed = until("a proposal", async || {
+        let pending = metric(cluster, leader, "etcd_server_proposals_pending").await;
+        expect(pending > 0.0, "none is pending")
+    });
+    cluster.pause(&followers);
+    cancel_after(cluster, leader, call, proposed).await;
+    cluster.resume(&followers);
     let mut client = cluster.client(leader).await;
     until("a write", async || client.delete("nothing", None).await).await;
 }
@@ -71,14 +86,12 @@ async fn cancelled_lock_or_campaign_leaves_queue() {
 #[tokio::test]
 async fn cancelled_put_is_counted_and_logged() {
     let mut setup = Setup::new(3);
-    setup.flags.push("--warning-unary-request-duration=100ms".to_owned());
+    setup.flags.push("--warning-unary-request-duration=1ns".to_owned());
     let cluster = setup.start().await;
     let leader = cluster.leader().await;
     cancel(&cluster, leader, cluster.client(leader).await.put("abandoned", "", None)).await;
-    let url: base::network::PeerUrl = cluster.endpoint(leader).parse().unwrap();
-    let (_, metrics) = base::network::http_get::get(&url.address, None, "/metrics").await.unwrap();
-    assert!(metrics.contains("\netcd_server_proposals_pending 0\n"));
-    assert!(!metrics.contains("\netcd_server_proposals_failed_total 0\n"));
+    assert_eq!(metric(&cluster, leader, "etcd_server_proposals_pending").await, 0.0);
+    assert!(metric(&cluster, leader, "etcd_server_proposals_failed_total").await > 0.0);
     cluster.wait_log(leader, "abandoned").await;
 }
 
@@ -86,13 +99,18 @@ async fn cancelled_put_is_counted_and_logged() {
 /// it again.
 #[tokio::test]
 async fn cancelled_put_does_not_suppress_nospace_alarm() {
-    let mut setup = Setup::new(3);
-    setup.flags.push("--quota-backend-bytes=100000".to_owned());
+    let mut setup = Setup::new(1);
+    setup.flags = ["--quota-backend-bytes=100000", "--unsafe-disk-faults"].map(String::from).into();
     let cluster = setup.start().await;
-    let leader = cluster.leader().await;
-    let mut client = cluster.client(leader).await;
+    let mut client = cluster.client(0).await;
     let too_large = vec![0; 200_000];
-    cancel(&cluster, leader, client.put("key", too_large.clone(), None)).await;
+    // Without a quorum, the put would block earlier, in the read that confirms the quota.
+    let disk = StallControl::new(cluster.data_dir(0));
+    disk.set(Stall { delay: SyncDelay::Hung, until: SystemTime::now() + DEADLINE }).unwrap();
+    let raised = cluster.wait_log(0, "raising alarm");
+    cancel_after(&cluster, 0, client.put("key", too_large.clone(), None), raised).await;
+    disk.clear().unwrap();
+    until("a write", async || client.delete("nothing", None).await).await;
 
     let mut options = AlarmOptions::new();
     options.with_member(client.status().await.unwrap().header().unwrap().member_id());
@@ -116,8 +134,11 @@ async fn cancelled_rate_limit_change_completes() {
     until("a cancelled change to complete", async || {
         let leader = cluster.leader().await;
         let mut client = ThroughputClient::connect(cluster.endpoint(leader)).await.unwrap();
-        let result =
-            call_while_paused(&cluster, &[(leader + 1) % 3], client.set(set.clone())).await;
+        cluster.pause(&[(leader + 1) % 3]);
+        let result = timeout(Duration::from_millis(250), client.set(set.clone())).await.ok();
+        // A later call on this connection is handled after the cancellation.
+        let _ = timeout(DEADLINE, client.show(ThroughputShowRequest {})).await.unwrap();
+        cluster.resume(&[(leader + 1) % 3]);
         assert!(!matches!(result, Some(Ok(_))), "call did not block");
         for _ in 0..50 {
             sleep(Duration::from_millis(100)).await;

@@ -1,16 +1,12 @@
 //! Tests that etcd's corruption checks detect a member whose store was modified offline.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
 use etcd_client::{AlarmAction, AlarmType, Client};
 use storage::{Location, Rows, Storage, tables::Table};
-use tokio::time::sleep;
 
 use super::members::{Cluster, Setup, tests_etcd};
 use testkit::wait::{expect, until};
-
-/// Covers a few flush check intervals.
-const FLUSH_WAIT: Duration = Duration::from_secs(2);
 
 /// Starts 3 members with 10 keys. Returns `None` if the server under test is etcd.
 async fn cluster(flags: &[&str]) -> Option<Cluster> {
@@ -20,8 +16,6 @@ async fn cluster(flags: &[&str]) -> Option<Cluster> {
     }
     let mut setup = Setup::new(3);
     setup.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
-    // Flush applied entries at the next check.
-    setup.flags.push("--snapshot-count=1".to_owned());
     // These tests cover etcd's checks. Orrery's digest check would stop the member first.
     setup.flags.push("--digest-interval=0s".to_owned());
     let cluster = setup.start().await;
@@ -53,7 +47,8 @@ fn corrupt(data_dir: &Path) {
 /// Stops a follower, corrupts its store and returns its index.
 async fn corrupt_follower(cluster: &mut Cluster) -> usize {
     let victim = (cluster.leader().await + 1) % 3;
-    sleep(FLUSH_WAIT).await;
+    // After this read it has applied every write, and it flushes them when it stops.
+    cluster.client(victim).await.get("key0", None).await.unwrap();
     cluster.stop(victim).await;
     corrupt(cluster.data_dir(victim));
     victim

@@ -6,7 +6,6 @@
 
 use std::{
     fs,
-    net::TcpStream,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -280,8 +279,8 @@ async fn empty_members_adopt_restored_state() {
     restore(&cluster, 0, &snapshots(&["saved"], dir.path()).await[0]);
     cluster.spawn(0);
     until("the restored member", async || {
-        TcpStream::connect(cluster.client_address(0)).map_err(|error| error.to_string())?;
-        let response = http::get(cluster.client_address(0), "/livez").await;
+        let response = http::try_get(cluster.client_address(0), "/livez").await;
+        let response = response.map_err(|error| error.to_string())?;
         (response.status == 200).then_some(()).ok_or(response.body)
     })
     .await;
