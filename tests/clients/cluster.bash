@@ -15,12 +15,8 @@ start_cluster() {
     export CA_FILE=$PWD/server.crt
     local n
     for n in 1 2 3; do
-        etcd --name "m$n" --data-dir "m$n" --cert-file server.crt --key-file server.key \
-            --listen-client-urls "http://127.0.0.$n:2379,http://[::1]:2379$n,unix://$PWD/m$n.sock,https://127.0.0.$n:2479,https://[::1]:2479$n,unixs://localhost:$n" \
-            --advertise-client-urls "http://127.0.0.$n:2379" \
-            --listen-peer-urls "http://127.0.0.$n:2380" --initial-advertise-peer-urls "http://127.0.0.$n:2380" \
-            --initial-cluster m1=http://127.0.0.1:2380,m2=http://127.0.0.2:2380,m3=http://127.0.0.3:2380 \
-            >"m$n.log" 2>&1 &
+        client_urls="http://127.0.0.$n:2379,http://[::1]:2379$n,unix://$PWD/m$n.sock,https://127.0.0.$n:2479,https://[::1]:2479$n,unixs://localhost:$n" \
+            spawn_member $n 3 etcd --cert-file server.crt --key-file server.key
     done
     retry 120 etcdctl --endpoints "$three" endpoint health
 }

@@ -11,9 +11,20 @@ retry() {
     done
 }
 
-# Starts one member that serves clients at this URL.
+# spawn_member NUMBER COUNT COMMAND...: starts one of COUNT members, with the address 127.0.0.NUMBER, in
+# the background. It serves clients on port 2379, or at $client_urls.
+spawn_member() {
+    local url=http://127.0.0.$1 peers
+    peers=$(seq "$2" | sed 's|.*|m&=http://127.0.0.&:2380|' | paste -sd,)
+    local clients=${client_urls:-$url:2379}
+    "${@:3}" --name "m$1" --data-dir "m$1" --initial-cluster "$peers" \
+        --listen-client-urls "$clients" --advertise-client-urls "${clients%%,*}" \
+        --listen-peer-urls "$url:2380" --initial-advertise-peer-urls "$url:2380" >>"m$1.log" 2>&1 &
+}
+
+# Starts a cluster of one member, which serves clients at this URL.
 start_member() {
-    etcd --data-dir data --listen-client-urls "$1" --advertise-client-urls "$1" >member.log 2>&1 &
+    client_urls=$1 spawn_member 1 1 etcd
     retry 120 etcdctl --endpoints "$1" endpoint health
 }
 

@@ -21,10 +21,7 @@ fetch() {
 
 # member NUMBER BINARY [FLAG...]
 member() {
-    local url=http://127.0.0.$1
-    "${@:2}" --name "m$1" --data-dir "m$1" --initial-cluster "m1=http://127.0.0.1:2380,m2=http://127.0.0.2:2380,m3=http://127.0.0.3:2380" \
-        --listen-client-urls "$url:2379" --advertise-client-urls "$url:2379" \
-        --listen-peer-urls "$url:2380" --initial-advertise-peer-urls "$url:2380" >>"m$1.log" 2>&1 &
+    spawn_member "$1" 3 "${@:2}"
     members[$1]=$!
 }
 
