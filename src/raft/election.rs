@@ -3,4 +3,5 @@
 pub(crate) mod campaign;
 pub(crate) mod failure_detector;
 pub(crate) mod fast_election;
+mod reelection;
 pub(crate) mod suspicion;

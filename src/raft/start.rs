@@ -210,6 +210,7 @@ impl Raft {
         self.0.supervisor.current().start(&self.0.peers, &self.0.election, first.seed);
         tokio::spawn(first.run(self.clone()));
         tokio::spawn(self.clone().run_fast_election());
+        tokio::spawn(self.clone().run_reelection());
         tokio::spawn(self.clone().run_liveness());
     }
 }

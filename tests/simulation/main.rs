@@ -8,6 +8,7 @@ mod cluster;
 mod convergence;
 mod coverage;
 mod endpoint;
+mod first_election;
 mod gaps;
 mod health;
 mod history;

@@ -26,7 +26,7 @@ const CAMPAIGN_TIMEOUTS: u32 = 2;
 
 /// Heartbeat intervals after which the winner of an election is known. Each interval is at least
 /// the largest round-trip time.
-const ELECTION_HEARTBEATS: u32 = 2;
+pub(super) const ELECTION_HEARTBEATS: u32 = 2;
 
 const POISONED: &str = "candidacy lock poisoned";
 

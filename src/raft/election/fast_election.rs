@@ -46,7 +46,7 @@ impl Raft {
     }
 
     /// Waits for a vote that satisfies `condition`. Returns `None` once Raft has stopped.
-    async fn wait_vote(&self, condition: impl Fn(Vote) -> bool) -> Option<Vote> {
+    pub(super) async fn wait_vote(&self, condition: impl Fn(Vote) -> bool) -> Option<Vote> {
         let mut election = self.0.election.clone();
         election.has_changed().ok()?;
         election.wait_for(move |state| state.vote.is_some_and(&condition)).await.ok()?.vote

@@ -1,0 +1,33 @@
+//! The first election of a cluster whose member with the highest ID starts last.
+
+use base::proto::health::Condition;
+
+use super::{
+    history::History,
+    machine::{Bug, MEMBERS, VOTERS},
+    world::World,
+};
+
+#[test]
+fn late_member_does_not_leave_the_cluster_without_a_leader() {
+    for delay_ms in [0, 2, 4, 6, 8, 12, 20, 50, 200] {
+        let mut world = World::new(delay_ms, VOTERS, Bug::None, History::default());
+        world.set_heartbeats(&[]);
+        world.set_fixed_latency(1);
+        world.start_member(0);
+        world.start_member(1);
+        world.advance(delay_ms);
+        world.start_member(2);
+        world.wait_for_leader();
+        let mut leaderless_ms = 0;
+        for _ in 0..1000 {
+            world.advance(1);
+            leaderless_ms += u64::from(world.leader().is_none());
+        }
+        assert!(leaderless_ms < 50, "delay {delay_ms} ms: no leader for {leaderless_ms} ms");
+        for member in 0..MEMBERS {
+            let condition = world.machine(member).health().unwrap().condition;
+            assert_eq!(condition, Condition::Healthy, "delay {delay_ms} ms");
+        }
+    }
+}
