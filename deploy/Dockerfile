@@ -1,31 +1,22 @@
-# Server image. Builds from source by default; `--build-arg BINARY=ready` uses the binary in deploy/ready/
-# instead. Requires BuildKit, which skips the unused stage.
-ARG BINARY=source
+# The image of `make release`. It builds from source by default; `--build-arg LAYER=ready` uses a result of `make image-layer`
+# in deploy/ready/ instead. Requires BuildKit, which skips the unused stage.
+ARG LAYER=source
 
 FROM rust:1.100-bookworm AS source
-# RocksDB's bindings are generated with libclang.
-RUN apt-get update \
-    && apt-get install --yes --no-install-recommends libclang-dev \
-    && rm -rf /var/lib/apt/lists/*
 # Use the image's toolchain, ignoring the components listed in rust-toolchain.toml.
 ENV RUSTUP_TOOLCHAIN=1.100.1
 WORKDIR /source
 COPY . .
-RUN make build && cp target/release/orrery /orrery \
-    && install -D --mode=0644 /etc/ssl/certs/ca-certificates.crt /authorities/ca-certificates.crt
+RUN make image-layer && mkdir /image && tar --extract --numeric-owner --file deploy/out/layer.tar --directory /image
 
-FROM debian:bookworm-slim AS ready
-COPY deploy/ready/orrery /orrery
-RUN mkdir /authorities
+FROM scratch AS ready
+ADD deploy/ready/layer.tar /image/
 
-FROM ${BINARY} AS binary
+FROM ${LAYER} AS layer
 
-# Unlike the released image, this one has a shell, which compose.yml needs.
-FROM debian:bookworm-slim
-RUN --mount=target=/source --mount=from=binary,source=/orrery,target=/tmp/orrery \
-    dirs=$(/source/deploy/release/image-layout.sh / /tmp/orrery) && chown orrery: $dirs
-# Root CAs for cloud object stores.
-COPY --from=binary /authorities/ /etc/ssl/certs/
+FROM scratch
+COPY --from=layer /image/ /
+ENV PATH=/usr/local/bin
 WORKDIR /var/lib/etcd
 EXPOSE 2379 2380
 # Like etcd's image, set a command and no entry point, so that `docker run IMAGE etcd --name ...` works.

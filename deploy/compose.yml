@@ -15,7 +15,12 @@ x-image: &image
     context: ..
     dockerfile: deploy/Dockerfile
     args:
-      BINARY: ${ORRERY_IMAGE_BINARY:-source}
+      LAYER: ${ORRERY_IMAGE_LAYER:-source}
+
+# Prepares files, since Orrery's image has no shell. 10001 is the user `orrery`.
+x-shell: &shell
+  image: debian:bookworm-slim
+  network_mode: none
 
 x-member: &member
   <<: *image
@@ -28,16 +33,16 @@ x-member: &member
   # Allows time to transfer leadership and flush.
   stop_grace_period: 30s
   healthcheck:
-    # The /health and /metrics listener is local to the container and needs no certificate.
     test:
       - CMD
-      - bash
-      - -c
-      - >-
-        exec 3<>/dev/tcp/127.0.0.1/2381
-        && printf 'GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n' >&3
-        && grep -q '"health":"true"' <&3
-    interval: 2s
+      - etcdctl
+      - --endpoints=https://127.0.0.1:2379
+      - --cacert=/certs/ca.crt
+      - --cert=/certs/etcdclient.crt
+      - --key=/certs/etcdclient.key
+      - endpoint
+      - health
+    interval: 5s
     timeout: 5s
     retries: 5
     start_period: 30s
@@ -64,32 +69,38 @@ x-environment: &environment
   ETCD_DISTRIBUTED_TRACING_SAMPLING_RATE: ${ORRERY_TRACES_RATE:-1000000}
 
 services:
-  # Generates the certificates if they are missing, copies them for the members, then exits. The CAs' keys stay in
-  # the volume `certs`, which no running container mounts.
-  certs:
+  # Generates the certificates if they are missing, then exits. The CAs' keys stay in the volume `certs`, which no running
+  # container mounts.
+  generate-certs:
     <<: *image
+    container_name: orrery-generate-certs
+    command: [orrery, certs, --out=/certs, "--host=m1,m2,m3,localhost,127.0.0.1"]
+    network_mode: none
+    volumes: [certs:/certs]
+
+  # Copies the certificates for the members, then exits.
+  certs:
+    <<: *shell
     container_name: orrery-certs
     working_dir: /certs
-    command:
-      - bash
-      - -ec
-      - |
-        orrery certs --out . --host m1,m2,m3,localhost,127.0.0.1
-        cp --preserve=mode {ca,client-ca,peer-ca}.crt {server,peer,etcdclient}.{crt,key} /var/lib/orrery
-    network_mode: none
-    volumes: [certs:/certs, member-certs:/var/lib/orrery]
+    command: [bash, -ec, "cp --preserve=mode,ownership {ca,client-ca,peer-ca}.crt {server,peer,etcdclient}.{crt,key} /copies"]
+    depends_on:
+      generate-certs:
+        condition: service_completed_successfully
+    volumes: [certs:/certs:ro, member-certs:/copies]
 
   # Generates a master key if there is none, then exits.
   keys:
-    <<: *image
+    <<: *shell
     container_name: orrery-keys
-    working_dir: /var/lib/orrery
+    working_dir: /keys
     command:
       - bash
       - -ec
-      - umask 077; [ -e master.key ] || { head -c 32 /dev/urandom | base64 >new; sync new; mv new master.key; sync .; }
-    network_mode: none
-    volumes: [keys:/var/lib/orrery]
+      - >-
+        umask 077;
+        [ -e master.key ] || { head -c 32 /dev/urandom | base64 >new; chown 10001:10001 new; sync new; mv new master.key; sync .; }
+    volumes: [keys:/keys]
 
   m1:
     <<: *member
@@ -137,27 +148,38 @@ services:
     ports: ["127.0.0.1:16686:16686"]
     restart: unless-stopped
 
-  # Generates the files for the API server and its clients, like `certs`.
-  kubernetes-files:
+  # Generates the API server's certificates. That for peers is for service accounts: its key signs their tokens.
+  kubernetes-certs:
     <<: *image
-    container_name: orrery-kubernetes-files
-    command: [bash, /make-files.sh]
+    container_name: orrery-kubernetes-certs
+    command: [orrery, certs, --out=/certs, "--host=kube-apiserver,localhost,127.0.0.1"]
     network_mode: none
+    profiles: [kubernetes]
+    volumes: [kubernetes:/certs]
+
+  # Generates the other files for the API server and its clients.
+  kubernetes-files:
+    <<: *shell
+    container_name: orrery-kubernetes-files
+    user: "10001:10001"
+    command: [bash, /make-files.sh]
+    depends_on:
+      kubernetes-certs:
+        condition: service_completed_successfully
     profiles: [kubernetes]
     volumes: [kubernetes:/certs, ./kubernetes/make-files.sh:/make-files.sh:ro]
 
   # Copies the client certificate for the API server.
   client-certs:
-    <<: *image
+    <<: *shell
     container_name: orrery-client-certs
     working_dir: /certs
-    command: [cp, --preserve=mode, ca.crt, etcdclient.crt, etcdclient.key, /var/lib/orrery]
+    command: [cp, "--preserve=mode,ownership", ca.crt, etcdclient.crt, etcdclient.key, /copies]
     depends_on:
-      certs:
+      generate-certs:
         condition: service_completed_successfully
-    network_mode: none
     profiles: [kubernetes]
-    volumes: [certs:/certs:ro, client-certs:/var/lib/orrery]
+    volumes: [certs:/certs:ro, client-certs:/copies]
 
   kube-apiserver:
     image: registry.k8s.io/kube-apiserver:v1.37.1

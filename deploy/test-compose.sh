@@ -1,6 +1,6 @@
 #!/bin/bash
-# Runs deploy/compose.yml on a local engine with a ready binary, kills each container once while a client
-# writes, and looks for what was written. Usage: deploy/test-compose.sh BINARY ETCDCTL [KUBE_BIN]
+# Runs deploy/compose.yml on a local engine with a ready layer, kills each container once while a client
+# writes, and looks for what was written. Usage: deploy/test-compose.sh LAYER ETCDCTL [KUBE_BIN]
 #
 # With KUBE_BIN, a directory with kube-apiserver, kubectl and kwok, the profile `kubernetes` as well; images
 # of them that the engine lacks are made, under their public names.
@@ -8,14 +8,14 @@
 # Needs root where no engine runs: engine.sh starts one.
 set -euo pipefail
 
-binary=$(realpath "$1")
+layer=$(realpath "$1")
 etcdctl=$(realpath "$2")
 kubernetes=${3:+$(realpath "$3")}
 cd "$(dirname "$0")"
 
 work=$(mktemp -d -t orrery-compose-XXXXXX)
 source engine.sh
-export COMPOSE_PROJECT_NAME=orrery-test ORRERY_IMAGE_BINARY=ready
+export COMPOSE_PROJECT_NAME=orrery-test ORRERY_IMAGE_LAYER=ready
 
 finish() {
     status=$?
@@ -102,8 +102,7 @@ expect() {
 trap finish EXIT
 ensure_engine
 mkdir -p ready
-# Most of it is debug information, which no container needs.
-strip --strip-debug -o ready/orrery "$binary" 2>/dev/null || cp "$binary" ready/orrery
+cp "$layer" ready/layer.tar
 
 if [ -n "$kubernetes" ]; then
     make_program_image registry.k8s.io/kube-apiserver:v1.37.1 kube-apiserver /usr/local/bin/kube-apiserver
@@ -149,7 +148,7 @@ fi
 tail -n 1 "$work/refused.log"
 echo "compose: each container was killed once and nothing was lost"
 
-has_plaintext() { docker exec orrery-m1 grep -rqaF during/ /var/lib/orrery; }
+has_plaintext() { docker run --rm --network none --volumes-from orrery-m1 debian:bookworm-slim grep -rqaF during/ /var/lib/orrery; }
 has_plaintext
 export ORRERY_ENCRYPTION_KEY_FILE=/keys/master.key
 compose up --detach >"$work/up.log" 2>&1 || { cat "$work/up.log"; exit 1; }
@@ -161,7 +160,14 @@ expect "plaintext" "$(has_plaintext || echo none)" none
 expect "a key from before" "$(client get during/3-10 --print-value-only)" 10
 echo "compose: one variable encrypts the members"
 
-[ -n "$kubernetes" ] || exit 0
+if [ -z "$kubernetes" ]; then
+    client user add root --no-password
+    client auth enable
+    mapfile -t probe < <(docker inspect --format '{{range slice .Config.Healthcheck.Test 1}}{{println .}}{{end}}' orrery-m1 | grep .)
+    docker exec orrery-m1 "${probe[@]}"
+    echo "compose: the health check passes with authentication"
+    exit
+fi
 echo "kubernetes: three nodes were ready within $first_ready s of the start"
 kubectl=("$kubernetes/kubectl" --kubeconfig "$work/kubeconfig" --request-timeout 30s)
 "${kubectl[@]}" get nodes

@@ -1,9 +1,6 @@
-//! Measures the multi-region objectives on an `orrery up` cluster.
-//!
-//! Runs the named scenarios, or those without a result for this commit. Results are saved in
-//! `benches/results/`, from which the result tables are generated.
+//! Measures one multi-region objective on an `orrery up` cluster: `make bench SUITE=availability`.
 
-#![expect(clippy::print_stdout, reason = "prints result tables")]
+#![expect(clippy::print_stdout, reason = "prints notes beside the results")]
 
 mod cluster;
 mod diagram;
@@ -23,19 +20,15 @@ use clap::{Parser, ValueEnum};
 use testkit::machine;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::results::{Line, Measurement};
+use crate::results::Line;
 
 #[derive(Parser)]
 struct Args {
-    /// Scenarios to run [default: those without a result for this commit]
-    #[arg(value_enum, value_delimiter = ',')]
-    rows: Vec<Scenario>,
-    /// Run shortened scenarios without saving results
+    #[arg(value_enum, required_unless_present = "picture")]
+    scenario: Option<Scenario>,
+    /// Shorten the scenario
     #[arg(long)]
     quick: bool,
-    /// Only regenerate the tables from saved results
-    #[arg(long)]
-    tables: bool,
     /// Only regenerate docs/region-lost.svg
     #[arg(long)]
     picture: bool,
@@ -47,7 +40,7 @@ struct Args {
     bench: bool,
 }
 
-/// Benchmark scenarios, in table order (shortest first).
+/// Benchmark scenarios.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Scenario {
     /// Time from cluster creation to the first write
@@ -135,65 +128,21 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> anyhow::Result<()> {
-    if args.tables {
-        return results::write_page();
-    }
     let etcd = args.etcd.map(std::path::absolute).transpose()?;
     let config = Config { is_quick: args.quick, etcd };
     let _lock = machine::exclusive();
     let mut stop = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let work = async {
-        match args.picture {
-            true => diagram::generate(&config).await,
-            false => measure(&args.rows, &config).await,
+        let Some(scenario) = args.scenario else { return diagram::generate(&config).await };
+        if !config.is_quick {
+            eprintln!("{}: about {} minutes", scenario.name(), scenario.minutes());
         }
+        scenario.measure(&config).await.map(results::print)
     };
     // Dropping the work tears down its clusters.
     tokio::select! {
         result = work => result,
-        _ = stop.0.recv() => anyhow::bail!("interrupted; results so far are kept"),
-        _ = stop.1.recv() => anyhow::bail!("terminated; results so far are kept"),
+        _ = stop.0.recv() => anyhow::bail!("interrupted"),
+        _ = stop.1.recv() => anyhow::bail!("terminated"),
     }
-}
-
-async fn measure(scenarios: &[Scenario], config: &Config) -> anyhow::Result<()> {
-    let mut saved = results::saved()?;
-    let is_resumed = scenarios.is_empty() && !config.is_quick;
-    saved.retain(|record| is_resumed && record.commit == testkit::tool::commit());
-    // availability.sh finds missed targets in the output, so it must include these.
-    for record in &saved {
-        println!("{}, measured earlier", record.scenario);
-        results::print(&record.result);
-    }
-    let filter = |scenario: &Scenario| match scenarios {
-        [] => saved.iter().all(|r| r.scenario != scenario.name()),
-        scenarios => scenarios.contains(scenario),
-    };
-    let selected: Vec<Scenario> =
-        Scenario::value_variants().iter().copied().filter(filter).collect();
-    let mut failed = Vec::new();
-    for scenario in selected {
-        match config.is_quick {
-            true => println!("{}", scenario.name()),
-            false => println!("{}, about {} minutes", scenario.name(), scenario.minutes()),
-        }
-        let (machine, commit) = (machine::description(), testkit::tool::commit());
-        match scenario.measure(config).await {
-            Ok(lines) => {
-                let result =
-                    Measurement { scenario: scenario.name(), machine, commit, result: lines };
-                results::print(&result.result);
-                if !config.is_quick {
-                    results::save(&result)?;
-                }
-            }
-            // Continue with the remaining scenarios.
-            Err(error) => {
-                println!("  not measured: {error:#}");
-                failed.push(scenario.name());
-            }
-        }
-    }
-    anyhow::ensure!(failed.is_empty(), "not measured: {}", failed.join(", "));
-    Ok(())
 }

@@ -46,7 +46,7 @@ impl Totals {
     async fn add_round(&mut self, binary: &Path) -> anyhow::Result<()> {
         let mut setup = Setup::new(3);
         setup.binary = binary.to_owned();
-        let mut stats = roll(&mut setup.start().await).await.map_err(anyhow::Error::msg)?;
+        let stats = roll(&mut setup.start().await).await.map_err(anyhow::Error::msg)?;
         for reason in &stats.failed {
             println!("  failed: {reason}");
         }

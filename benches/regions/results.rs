@@ -1,66 +1,24 @@
-//! Prints and saves each scenario's results, and generates the result tables from the saved files.
+//! Formats and prints the results of a scenario.
 
-use clap::ValueEnum;
-use serde::{Deserialize, Serialize};
-use testkit::results::{self, Record};
-
-use crate::Scenario;
-
-/// Relative to the repository root.
-const RESULTS: &str = "benches/results/availability.jsonl";
-const PAGE: &str = "docs/reference/benchmarks/availability.md";
+use testkit::results::{Table, verdict};
 
 /// One objective and its measured value.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Debug)]
 pub(crate) struct Line {
     pub(crate) objective: String,
     pub(crate) target: String,
     pub(crate) measured: String,
     pub(crate) is_met: bool,
     /// etcd's value, if measured.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) etcd: Option<String>,
 }
 
-/// Results of one scenario, and where they were measured.
-pub(crate) type Measurement = Record<Vec<Line>>;
-
-pub(crate) fn print(lines: &[Line]) {
-    for line in lines {
-        let verdict = if line.is_met { "met" } else { "MISSED" };
-        println!("  {verdict}  {}: {} (target {})", line.objective, line.measured, line.target);
-        if let Some(etcd) = &line.etcd {
-            println!("        etcd: {etcd}");
-        }
-    }
-}
-
-/// Returns the saved results, in the order of the scenarios.
-pub(crate) fn saved() -> anyhow::Result<Vec<Measurement>> {
-    let mut saved: Vec<Measurement> = results::read(RESULTS.as_ref())?;
-    let all = Scenario::value_variants();
-    saved.sort_by_key(|record| all.iter().position(|scenario| scenario.name() == record.scenario));
-    Ok(saved)
-}
-
-/// Saves a scenario's results and regenerates the page.
-pub(crate) fn save(result: &Measurement) -> anyhow::Result<()> {
-    results::save(RESULTS.as_ref(), result)?;
-    write_page()
-}
-
-/// Regenerates the page's table from the saved results.
-pub(crate) fn write_page() -> anyhow::Result<()> {
-    let saved = saved()?;
-    let cells = |line: &Line| {
-        let Line { objective, measured, etcd, .. } = line.clone();
-        [objective, measured, etcd.unwrap_or_default()]
+pub(crate) fn print(lines: Vec<Line>) {
+    let cells = |Line { objective, target, measured, is_met, etcd }| {
+        [objective, measured, etcd.unwrap_or_default(), target, verdict(is_met)]
     };
-    let rows = saved.iter().flat_map(|record| &record.result).map(cells);
-    let table = results::table(["measurement", "Orrery", "etcd"], rows);
-    let origins = results::origins(&saved);
-    results::update_page(PAGE.as_ref(), &[("regions", &format!("{origins}\n\n{table}"))])
+    let head = ["measurement", "Orrery", "etcd", "target", "verdict"];
+    Table::new(head, lines.into_iter().map(cells)).print();
 }
 
 pub(crate) fn seconds(seconds: f64) -> String {

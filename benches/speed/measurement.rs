@@ -2,12 +2,9 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
 use testkit::statistics::median;
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Unit {
     Count,
     Seconds,
@@ -25,8 +22,7 @@ impl Unit {
 }
 
 /// Target for a metric: absolute, or as a ratio to the baseline server.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
     AtLeast(f64),
     AtMost(f64),
@@ -59,7 +55,7 @@ impl Metric {
 }
 
 /// A metric's values over all rounds.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub(crate) struct Series {
     pub(crate) what: String,
     pub(crate) unit: Unit,
@@ -96,10 +92,6 @@ impl Series {
             Target::RatioAtLeast(min) => ratio.is_some_and(|ratio| ratio >= min),
             Target::RatioAtMost(max) => ratio.is_some_and(|ratio| ratio <= max),
         })
-    }
-
-    pub(crate) fn is_missed(&self) -> bool {
-        self.is_met() == Some(false)
     }
 }
 

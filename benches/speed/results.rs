@@ -1,30 +1,31 @@
-//! Formats a scenario's results for the terminal, and saves its rounds as JSON.
+//! Formats a scenario's results.
 
 use crate::{
     measurement::{Series, Target, try_median},
-    page,
-    rows::SCENARIOS,
+    rows::Scenario,
 };
 use testkit::{
-    results::{self, Record},
+    results::{Table, verdict},
     statistics::quantile,
 };
 
-/// Relative to the repository root.
-const RESULTS: &str = "benches/results/performance.jsonl";
-
-/// Renders a Markdown table with aligned columns.
-pub(crate) fn table(lines: &[Series]) -> String {
-    results::table(
-        ["", "Orrery", "other", "ratio", "rounds", "target", ""],
-        lines.iter().map(cells),
-    )
+/// Returns a table that describes the scenario, and one with its medians.
+pub(crate) fn tables(scenario: &Scenario, lines: &[Series]) -> [Table; 2] {
+    let rounds = lines.first().map_or(0, |series| series.ours.len());
+    let about = [format!("`{}`", scenario.name), scenario.title.to_owned(), rounds.to_string()];
+    let head = ["metric", "Orrery", "other", "ratio", "rounds", "target", "verdict"];
+    [
+        Table::new(["scenario", "workload", "rounds"], [about]),
+        Table::new(head, lines.iter().map(cells)),
+    ]
 }
 
 fn cells(line: &Series) -> [String; 7] {
     let show = |value| line.unit.plot_unit().format(value);
     let mut ratios = line.ratios();
     let (min, max) = (quantile(&mut ratios, 0.0), quantile(&mut ratios, 1.0));
+    // The rounds disagree about which server is better.
+    let mark = if min < 1.0 && max > 1.0 { "~" } else { "" };
     let target = line.target.map(|target| match target {
         Target::AtLeast(min) => format!("≥ {}", show(min)),
         Target::AtMost(max) => format!("≤ {}", show(max)),
@@ -35,23 +36,30 @@ fn cells(line: &Series) -> [String; 7] {
         Some(line.what.clone()),
         try_median(&line.ours).map(show),
         try_median(&line.other).map(show),
-        try_median(&ratios).map(|ratio| format!("{ratio:.2}")),
+        try_median(&ratios).map(|ratio| format!("{mark}{ratio:.2}")),
         (ratios.len() > 1).then(|| format!("{min:.2} to {max:.2}")),
         target,
-        line.is_met().map(|is_met| if is_met { "met" } else { "MISSED" }.to_owned()),
+        line.is_met().map(verdict),
     ]
     .map(Option::unwrap_or_default)
 }
 
-/// Saves a scenario's results and regenerates the page.
-pub(crate) fn save(record: &Record<Vec<Series>>) -> anyhow::Result<()> {
-    results::save(RESULTS.as_ref(), record)?;
-    page::write(&saved()?)
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::measurement::Unit;
 
-/// Returns the saved results, in the order of the scenarios.
-pub(crate) fn saved() -> anyhow::Result<Vec<Record<Vec<Series>>>> {
-    let mut saved: Vec<Record<_>> = results::read(RESULTS.as_ref())?;
-    saved.sort_by_key(|record| SCENARIOS.iter().position(|case| case.name == record.scenario));
-    Ok(saved)
+    #[test]
+    fn cells_show_both_servers_and_whether_the_rounds_agree() {
+        let figures = |ours: &[f64], other: &[f64]| {
+            let (what, unit) = (String::new(), Unit::Count);
+            let series =
+                Series { what, unit, target: None, ours: ours.into(), other: other.into() };
+            cells(&series)[1..4].to_vec()
+        };
+        assert_eq!(figures(&[1.0, 2.0, 3.0], &[4.0; 3]), ["2", "4", "0.50"]);
+        assert_eq!(figures(&[1.0, 2.0, 5.0], &[4.0; 3]), ["2", "4", "~0.50"]);
+        assert_eq!(figures(&[0.0], &[0.0]), ["0", "0", ""]);
+        assert_eq!(figures(&[7.0], &[]), ["7", "", ""]);
+    }
 }

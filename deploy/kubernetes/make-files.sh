@@ -1,5 +1,5 @@
 #!/bin/bash
-# Makes what the API server of compose.yml and its clients need: certificates, the token of an
+# Makes what the API server of compose.yml and its clients need beside certificates: the token of an
 # administrator, and a kubeconfig for containers and one for the host. What is there is kept.
 #
 # usage: make-files.sh [DIRECTORY]   /certs by default
@@ -7,8 +7,6 @@ set -euo pipefail
 cd "${1:-/certs}"
 umask 077
 
-# The certificate for peers, which an API server has no use for, is for service accounts: its key signs their tokens.
-orrery certs --out . --host kube-apiserver,localhost,127.0.0.1
 if [ ! -s tokens.csv ]; then
     token=$(od --address-radix=n --format=x1 --read-bytes=16 /dev/urandom | tr -d ' \n')
     echo "$token,admin,admin,system:masters" >tokens.csv

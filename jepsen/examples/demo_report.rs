@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use orrery_jepsen::{
     check::{CheckResult, Verdict},
     history::{Fault, FinalState, History, Kind, MemberState, Op, Run, Sample},
-    matrix::summary::{Cell, index_html, results_markdown},
+    matrix::summary::{Cell, index_html},
     report::{self, Links},
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -48,7 +48,6 @@ fn main() -> Result<()> {
     fs::write(dir.join("valid.html"), report::html(&history, &results(false), &links))?;
     let cells = cells(&history);
     fs::write(dir.join("index.html"), index_html(&cells))?;
-    fs::write(dir.join("RESULTS.md"), results_markdown(&cells))?;
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use orrery_jepsen::{
     smoke::Scope,
     suite::{self, Paths},
     workload::Workload,
-    world::{isolate, probe},
+    world::{inject, isolate, probe},
 };
 
 /// Run a real cluster under fault injection and check the client history.
@@ -40,6 +40,9 @@ enum Command {
     Probe,
     /// Run one workload under one nemesis.
     Run(RunArgs),
+    /// Break links and disks for another harness, in its namespaces.
+    #[command(hide = true)]
+    Inject,
     /// Re-check a saved history.
     Check { history: PathBuf },
     /// Run the smoke suite, including injected bugs that must be detected.
@@ -68,8 +71,6 @@ enum Command {
         runs: PathBuf,
         #[arg(long, default_value = "benches/results/fault-tests.jsonl")]
         results: PathBuf,
-        #[arg(long, default_value = "docs/reference/benchmarks/fault-tests.md")]
-        summary: PathBuf,
     },
     /// Run a long soak test with all faults.
     Soak {
@@ -141,11 +142,7 @@ fn main() -> ExitCode {
 }
 
 fn execute(args: Args) -> Result<ExitCode> {
-    let paths = |runs: &Path| Paths {
-        runs: runs.to_owned(),
-        results: PathBuf::new(),
-        summary: PathBuf::new(),
-    };
+    let paths = |runs: &Path| Paths { runs: runs.to_owned(), results: PathBuf::new() };
     match &args.command {
         Command::Check { history } => {
             return Ok(print_results(&run::check(&History::read(history)?)?));
@@ -155,12 +152,12 @@ fn execute(args: Args) -> Result<ExitCode> {
             let scope = if *sample { Scope::Sample } else { Scope::Full };
             return suite::smoke(&paths(runs), scope, seed, &print);
         }
-        Command::Matrix { cells, jobs, nemeses, runs, results, summary } => {
-            let (results, summary) = (results.clone(), summary.clone());
-            let paths = Paths { results, summary, ..paths(runs) };
+        Command::Matrix { cells, jobs, nemeses, runs, results } => {
+            let paths = Paths { results: results.clone(), ..paths(runs) };
             return suite::matrix(&paths, nemeses, *cells, *jobs, &print);
         }
         Command::Soak { hours, runs } => return suite::soak(&paths(runs), *hours, &print),
+        Command::Inject => return inject::serve().map(|()| ExitCode::SUCCESS),
         Command::Probe | Command::Run(_) => {}
     }
     let Some(work_dir) = isolate::work_dir() else {

@@ -5,6 +5,7 @@ pub mod summary;
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result};
+use testkit::results::Block;
 
 use crate::{nemesis::Nemesis, server::Kind, workload::Workload};
 use summary::Cell;
@@ -129,20 +130,27 @@ fn without_result(done: &[Cell]) -> Vec<Plan> {
     cells().into_iter().filter(|plan| !plan.is_done(done)).collect()
 }
 
-/// Writes the summary of all results.
+/// Returns the verdict and the tables of the manual's page.
 ///
 /// # Errors
-/// Fails if the results cannot be read or the summary cannot be written.
-pub fn summarize(results: &Path, summary: &Path) -> Result<()> {
+/// Fails if the results cannot be read.
+pub fn sections(results: &Path) -> Result<(Block, Vec<Block>)> {
     let cells = Cell::read_all(results).context("results")?;
-    let (verdict, tables) = (summary::verdict_markdown(&cells), summary::results_markdown(&cells));
+    let verdict = summary::verdict(&cells);
     let verdict = match without_result(&cells).len() {
         0 => verdict,
         count => format!("{verdict} Cells without a result: {count}."),
     };
-    testkit::results::update_page(summary, &[("verdict", &verdict), ("results", &tables)])?;
-    fs::write(results.with_extension("html"), summary::index_html(&cells))?;
-    Ok(())
+    Ok((Block::Text(verdict), summary::tables(&cells)))
+}
+
+/// Writes an HTML page with every cell beside the results.
+///
+/// # Errors
+/// Fails if the results cannot be read or the page cannot be written.
+pub fn write_index(results: &Path) -> Result<()> {
+    let cells = Cell::read_all(results).context("results")?;
+    Ok(fs::write(results.with_extension("html"), summary::index_html(&cells))?)
 }
 
 #[cfg(test)]

@@ -34,7 +34,6 @@ pub struct Paths {
     pub runs: PathBuf,
     /// One file per finished cell.
     pub results: PathBuf,
-    pub summary: PathBuf,
 }
 
 /// Runs the smoke tests, which must all be valid, and the controls, which must all be detected.
@@ -124,7 +123,7 @@ pub fn matrix(
     pending.retain(|plan| nemeses.is_empty() || matches(&plan.nemesis.name()));
     print(&format!("{} of {} cells left", pending.len(), matrix::cells().len()));
     pending.truncate(limit.unwrap_or(usize::MAX));
-    matrix::summarize(&paths.results, &paths.summary)?;
+    matrix::write_index(&paths.results)?;
     let _lock = isolate::lock_machine()?;
     let pending = Mutex::new(pending.into_iter());
     let lock = || pending.lock().unwrap_or_else(PoisonError::into_inner);
@@ -140,7 +139,7 @@ pub fn matrix(
             }
             let cell = fs::read_to_string(out.join("cell.json")).context("cell.json")?;
             serde_json::from_str::<Cell>(&cell)?.write(&paths.results)?;
-            matrix::summarize(&paths.results, &paths.summary)?;
+            matrix::write_index(&paths.results)?;
         }
         Ok(worst)
     };

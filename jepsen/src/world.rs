@@ -1,6 +1,7 @@
 //! Test environment: private networks, disks and clocks that are torn down with the harness.
 
 pub mod cpu_load;
+pub mod inject;
 pub mod isolate;
 pub mod network;
 pub mod packets;
@@ -15,6 +16,8 @@ pub use testkit::disk::Disk;
 
 /// Usual size of a disk.
 pub const DISK_MIB: u32 = 1024;
+
+const ETHERNET_MTU: u32 = 1500;
 
 /// Networks and disks for the members, without their processes.
 #[derive(Debug)]
@@ -31,7 +34,7 @@ impl World {
     /// # Errors
     /// Fails with the underlying tool's error if this machine lacks support.
     pub fn create(directory: &Path, hosts: usize, disk_mib: u32) -> Result<World> {
-        let network = Network::create(hosts)?;
+        let network = Network::create(hosts, ETHERNET_MTU)?;
         let disks: Result<Vec<Disk>> = (0..hosts)
             .map(|host| Disk::create_mib(directory, &format!("disk{host}"), disk_mib))
             .collect();

@@ -11,7 +11,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 // This much data fills the memtables of a member whose disk hangs, which stops its apply.
@@ -37,8 +37,8 @@ func hangApply(c *cluster) {
 		now, err := status(ctx)
 		return err == nil && now.Leader != 0 && now.Leader != oldLeader
 	})
-	members.PrintRow("apply-hung: leadership moves", moved, "<=", 2, "s")
-	members.PrintRow("apply-hung: status names the disk", <-reported, "<=", 5, "s")
+	output.PrintFigure("apply-hung: leadership moves", moved, "<=", 2, "s")
+	output.PrintFigure("apply-hung: status names the disk", <-reported, "<=", 5, "s")
 }
 
 // timeUntil returns the time until a probe succeeds, or faultTime if none does. Probes may overlap.

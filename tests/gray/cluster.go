@@ -16,8 +16,12 @@ import (
 	"orrery.invalid/tests/members"
 )
 
-// The number of members.
-const size = 3
+const (
+	// The number of members.
+	size = 3
+	// A disk's image is sparse, so only written blocks use memory.
+	diskMiB = 4 << 10
+)
 
 // cluster is one server's members, each in its own network namespace.
 type cluster struct {
@@ -26,7 +30,7 @@ type cluster struct {
 	logPrefix string
 	network   *network
 	// disks is empty if the members use the machine's disk.
-	disks []*disk
+	disks []*members.Disk
 	// The members' roles before the fault.
 	leader, follower, other int
 
@@ -43,11 +47,10 @@ func prepareCluster(server string, n *network, logPrefix string) *cluster {
 	c.faulty, c.endFault = context.WithCancel(context.Background())
 	var peers []string
 	for at, m := range c.Members {
-		m.Client.Host, m.Peer.Host = host(at), host(at)
-		m.Arguments = append([]string{"--net=" + n.namespace(at), server}, m.Arguments...)
+		m.Client.Host, m.Peer.Host = n.hosts[at].Address, n.hosts[at].Address
+		m.Arguments = append([]string{"--net=" + n.hosts[at].Namespace, server}, m.Arguments...)
 		m.Log = logPrefix + "-" + m.Name + ".log"
-		// members/thaw-after.sh thaws the directories with this prefix.
-		m.Set("--data-dir", filepath.Join(must(os.MkdirTemp(n.dir, "disk-")), "data"))
+		m.Set("--data-dir", filepath.Join(must(os.MkdirTemp(n.dir, "member-")), "disk", "data"))
 		m.Set("--listen-client-urls", m.URL())
 		m.Set("--advertise-client-urls", m.URL())
 		m.Set("--listen-peer-urls", m.PeerURL())
@@ -62,7 +65,9 @@ func prepareCluster(server string, n *network, logPrefix string) *cluster {
 
 func (c *cluster) startInMemory() {
 	for _, m := range c.Members {
-		c.disks = append(c.disks, mountDisk(filepath.Dir(m.Argument("--data-dir"))))
+		dir := filepath.Dir(m.Argument("--data-dir"))
+		check(syscall.Mount("tmpfs", filepath.Dir(dir), "tmpfs", 0, ""))
+		c.disks = append(c.disks, must(c.network.injector.MountDisk(dir, diskMiB)))
 	}
 	check(c.Start())
 	// A member may behave differently until it has measured its peers.
@@ -140,7 +145,7 @@ func (c *cluster) heal() {
 	c.background.Wait()
 	c.network.heal()
 	for _, d := range c.disks {
-		d.setFrozen(false)
+		check(d.SetFrozen(false))
 	}
 	for at := range c.Members {
 		c.setPaused(at, false)
@@ -160,7 +165,8 @@ func (c *cluster) close() {
 	}
 	c.End()
 	for _, d := range c.disks {
-		d.unmount()
+		check(d.Unmount())
+		check(syscall.Unmount(filepath.Dir(d.Dir()), syscall.MNT_DETACH))
 	}
 }
 

@@ -3,6 +3,8 @@ package main
 import (
 	"log"
 	"time"
+
+	"orrery.invalid/tests/output"
 )
 
 const (
@@ -24,10 +26,12 @@ type fault struct {
 	noTargets, noLagTarget bool
 }
 
+var faultHead = []string{"fault", "failed, %", "write gap, s", "p99, s", "watch lag, s", "leases lost", "new terms"}
+
 var faults = []fault{
 	{name: "none", inject: func(*cluster) {}},
 	{name: "leader-disk-slow", inject: func(c *cluster) {
-		c.alternate(200*time.Millisecond, 2*time.Millisecond, c.disks[c.leader].setFrozen)
+		c.alternate(200*time.Millisecond, 2*time.Millisecond, func(isOn bool) { check(c.disks[c.leader].SetFrozen(isOn)) })
 	}},
 	{name: "leader-disk-hung", inject: hangLeaderDisk},
 	{name: "leader-disk-hung-load", inject: func(c *cluster) { hangLeaderDisk(c); c.addLoad(50, 40_000) }},
@@ -42,18 +46,16 @@ var faults = []fault{
 	{name: "leader-isolated", inject: isolateLeader},
 	{name: "leader-isolated-after-spike", prepare: delayFollower, inject: isolateLeader},
 	{name: "link-down", inject: func(c *cluster) {
-		c.network.impair(c.leader, c.follower, down)
-		c.network.impair(c.follower, c.leader, down)
+		c.network.impair(down, func(from, to int) bool { return from != c.other && to != c.other })
 	}},
 	{name: "leader-inbound-down", inject: func(c *cluster) {
-		c.network.impair(c.follower, c.leader, down)
-		c.network.impair(c.other, c.leader, down)
+		c.network.impair(down, func(_, to int) bool { return to == c.leader })
 	}},
 	{name: "leader-frozen", noTargets: true, inject: func(c *cluster) { c.setPaused(c.leader, true) }},
 	{name: "leader-throttled", inject: func(c *cluster) {
 		c.alternate(190*time.Millisecond, 10*time.Millisecond, func(isOn bool) { c.setPaused(c.leader, isOn) })
 	}},
-	{name: "leader-packet-loss", inject: func(c *cluster) { c.network.impairMember(c.leader, impairment{loss: 0.1}) }},
+	{name: "leader-packet-loss", inject: func(c *cluster) { c.network.impairMember(c.leader, impairment{LossPercent: 10}) }},
 	{name: "leader-flapping", noLagTarget: true, inject: flapLeader},
 	{name: "restart-behind", prepare: leaveFollowerBehind(10e6), inject: startFollower},
 	{name: "rolling-restart", inject: restartAll},
@@ -82,24 +84,20 @@ func (f fault) run(c *cluster) (cells []string, verdict string) {
 
 // verdict compares Orrery's result with the targets.
 func (f fault) verdict(r result) string {
-	switch {
-	case f.noTargets:
+	if f.noTargets {
 		return "no target"
-	case r.failedPercent() > maxFailedPercent, r.lostLeases > 0, r.watchLag >= maxWatchLag && !f.noLagTarget:
-		return "MISSED"
-	default:
-		return "met"
 	}
+	return output.Verdict(r.failedPercent() <= maxFailedPercent && r.lostLeases == 0 && (r.watchLag < maxWatchLag || f.noLagTarget))
 }
 
-func hangLeaderDisk(c *cluster) { c.disks[c.leader].setFrozen(true) }
+func hangLeaderDisk(c *cluster) { check(c.disks[c.leader].SetFrozen(true)) }
 
-func hangFollowerDisk(c *cluster) { c.disks[c.follower].setFrozen(true) }
+func hangFollowerDisk(c *cluster) { check(c.disks[c.follower].SetFrozen(true)) }
 
 func isolateLeader(c *cluster) { c.network.impairMember(c.leader, down) }
 
 func delayFollower(c *cluster) {
-	c.network.impairMember(c.follower, impairment{delay: 300 * time.Millisecond})
+	c.network.impairMember(c.follower, impairment{Delay: 300 * time.Millisecond})
 	time.Sleep(15 * time.Second)
 	c.network.heal()
 	time.Sleep(15 * time.Second)
@@ -120,7 +118,7 @@ func leaveFollowerBehind(bytesPerSecond int) func(*cluster) {
 	return func(c *cluster) {
 		c.Members[c.follower].Process.Stop()
 		fill(c.faulty, c.connect(c.leader), 120)
-		c.network.impairMember(c.follower, impairment{delay: 10 * time.Millisecond, bytesPerSecond: bytesPerSecond})
+		c.network.impairMember(c.follower, impairment{Delay: 10 * time.Millisecond, BytesPerSecond: bytesPerSecond})
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"k8s.io/client-go/kubernetes"
 
 	"orrery.invalid/tests/kubernetes/plane"
+	"orrery.invalid/tests/output"
 )
 
 const (
@@ -27,6 +28,8 @@ const (
 
 // These programs exit when they lose the lease of the same name.
 var leaseHolders = []string{"kube-controller-manager", "kube-scheduler"}
+
+var kubernetesHead = []string{"fault under Kubernetes", "failed, %", "p99, s", "leases lost", "nodes NotReady"}
 
 var kubernetesFaults = []fault{
 	{name: "kubernetes-isolated", inject: isolateLeader},
@@ -79,10 +82,7 @@ func (f fault) runKubernetes(c *cluster) (cells []string, verdict string) {
 		}
 	}
 	cells = []string{fmt.Sprintf("%.1f", r.failedPercent()), seconds(r.p99), fmt.Sprint(lostLeases), fmt.Sprint(notReady)}
-	if lostLeases+notReady > 0 {
-		return cells, "MISSED"
-	}
-	return cells, "met"
+	return cells, output.Verdict(lostLeases+notReady == 0)
 }
 
 // readySince returns when each ready node last became ready. A change reveals that it was NotReady in between.

@@ -1,7 +1,6 @@
 // Command gray measures one row of docs/reference/benchmarks/gray-failures.md or wan.md.
 //
-// It prints a fault as a row of a Markdown table, and other scenarios in the format of members.PrintRow. Any error is
-// fatal: benches/gray-failures.sh runs the program in new network and mount namespaces, and thaws the disks afterwards.
+// Any error is fatal. `make bench` runs the program in new network and mount namespaces.
 package main
 
 import (
@@ -9,19 +8,20 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
+
+	"orrery.invalid/tests/output"
 )
 
 var (
 	list     = flag.Bool("list", false, "print the names of the rows")
 	server   = flag.String("server", "", "Orrery's binary")
 	etcd     = flag.String("etcd", "", "etcd's binary; without it, only Orrery is measured")
-	dir      = flag.String("dir", "", "an empty directory for disks and namespaces")
-	logs     = flag.String("logs", "", "the directory for the members' logs, instead of -dir")
+	logs     = flag.String("logs", "", "the directory that keeps the members' logs")
 	loadTime = flag.Duration("load-time", 0, "the duration of the rows overload and packet-loss, instead of the page's")
 	page     = flag.String("page", "gray-failures", "the page whose rows are meant: gray-failures or wan")
 	rounds   = flag.Int("rounds", 20, "how often a region is lost")
@@ -34,6 +34,8 @@ type row struct {
 	name     string
 	compare  func(*cluster) (cells []string, verdict string)
 	scenario func(*cluster)
+	// head names the row's name and the cells of compare.
+	head []string
 }
 
 func allRows() (rows []row) {
@@ -41,12 +43,12 @@ func allRows() (rows []row) {
 		return wanRows()
 	}
 	for _, f := range faults {
-		rows = append(rows, row{name: f.name, compare: f.run})
+		rows = append(rows, row{name: f.name, compare: f.run, head: faultHead})
 	}
 	rows = append(rows, row{name: "apply-hung", scenario: hangApply},
 		row{name: "overload", scenario: func(c *cluster) { overload(c, cmp.Or(*loadTime, 10*time.Minute)) }})
 	for _, f := range kubernetesFaults {
-		rows = append(rows, row{name: f.name, compare: f.runKubernetes})
+		rows = append(rows, row{name: f.name, compare: f.runKubernetes, head: kubernetesHead})
 	}
 	return rows
 }
@@ -62,15 +64,20 @@ func main() {
 		return
 	}
 	at := slices.IndexFunc(rows, func(r row) bool { return r.name == flag.Arg(0) })
-	if at < 0 || *server == "" || *dir == "" {
-		log.Fatal("usage: gray -server BINARY -dir DIR [FLAG...] ROW")
+	if at < 0 || *server == "" {
+		log.Fatalf("usage: gray -server BINARY [FLAG...] ROW; the row %q is not in the output of -list", flag.Arg(0))
 	}
-	rows[at].run()
+	// A failure keeps it, with the members' logs.
+	dir := must(os.MkdirTemp("", "orrery-gray-"))
+	rows[at].run(dir)
+	check(os.RemoveAll(dir))
 }
 
-func (r row) run() {
+func (r row) run(dir string) {
 	log.SetPrefix(r.name + ": ")
-	n, logPrefix := newNetwork(*dir), filepath.Join(cmp.Or(*logs, *dir), r.name)
+	logs := must(filepath.Abs(cmp.Or(*logs, dir)))
+	check(os.MkdirAll(logs, 0o755))
+	n, logPrefix := newNetwork(dir), filepath.Join(logs, r.name)
 	orrery := prepareCluster(*server, n, logPrefix+"-orrery")
 	if r.scenario != nil {
 		r.scenario(orrery)
@@ -83,15 +90,17 @@ func (r row) run() {
 			cells[at] += " / " + cell
 		}
 	}
-	fmt.Printf("| %s | %s | %s |\n", r.name, strings.Join(cells, " | "), verdict)
+	var table output.Table
+	table.Row(slices.Concat(r.head, []string{"verdict"})...)
+	table.Row(slices.Concat([]string{r.name}, cells, []string{verdict})...)
+	table.Print(os.Stdout)
 }
 
-// run executes a program with this standard input.
-func run(input, program string, arguments ...string) {
+// run executes a program.
+func run(program string, arguments ...string) {
 	command := exec.Command(program, arguments...)
-	command.Stdin = strings.NewReader(input + "\n")
-	if output, err := command.CombinedOutput(); err != nil {
-		log.Fatalf("%v: %v\n%s", command, err, output)
+	if text, err := command.CombinedOutput(); err != nil {
+		log.Fatalf("%v: %v\n%s", command, err, text)
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 const (
@@ -40,9 +40,9 @@ func overload(c *cluster, duration time.Duration) {
 		deleteAndDefragment(client)
 	})
 	log.Print(r.details())
-	members.PrintRow("overload: new terms", r.newTerms, "<=", 0, "")
-	members.PrintRow("overload: redirects", c.redirects()-redirectsBefore, "<=", 0, "")
-	members.PrintRow("overload: requests that failed after a redirect", r.failedAfterRedirect+failedWrites, "<=", 0, "")
+	output.PrintFigure("overload: new terms", r.newTerms, "<=", 0, "")
+	output.PrintFigure("overload: redirects", c.redirects()-redirectsBefore, "<=", 0, "")
+	output.PrintFigure("overload: requests that failed after a redirect", r.failedAfterRedirect+failedWrites, "<=", 0, "")
 }
 
 // saturate returns the number of puts that were redirected and then failed.

@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 // The default regions of `orrery up`, and their round trips in milliseconds.
@@ -52,12 +53,10 @@ func (c *cluster) forMode(mode string) *cluster {
 
 // setDistances gives all links their delay, and otherwise the given impairment.
 func (n *network) setDistances(how impairment) {
-	for from := range size {
-		for to := range size {
-			how.delay = roundTrips[from][to] * time.Millisecond / 2
-			n.impair(from, to, how)
-		}
-	}
+	n.change(func(from, to int, link *impairment) {
+		*link = how
+		link.Delay = roundTrips[from][to] * time.Millisecond / 2
+	})
 }
 
 // startRegions returns a client in each region, with the leader in the first.
@@ -68,7 +67,7 @@ func (c *cluster) startRegions(mode string) (clients []*clientv3.Client) {
 	} else {
 		check(c.Start("--clock-error-bound=1ms"))
 		time.Sleep(timingTime)
-		run("", c.server, "read-mode", "set", mode, "--endpoints", c.Members[0].URL())
+		run(c.server, "read-mode", "set", mode, "--endpoints", c.Members[0].URL())
 	}
 	for at := range size {
 		clients = append(clients, c.connect(at))
@@ -131,9 +130,9 @@ func p99Ms(requests []request, kind string) string {
 // printFigure prints a row that is compared with limit only if it has a target.
 func printFigure(what string, value any, unit string, hasTarget bool, limit any) {
 	if hasTarget {
-		members.PrintRow(what, value, "<", limit, unit)
+		output.PrintFigure(what, value, "<", limit, unit)
 	} else {
-		members.PrintRow(what, value, "none", 0, unit)
+		output.PrintFigure(what, value, "none", 0, unit)
 	}
 }
 
@@ -143,7 +142,7 @@ func printFailed(what string, failed, requests int, mustSucceed bool) {
 	if mustSucceed {
 		relation = "<="
 	}
-	members.PrintRow(what+": failed requests", failed, relation, 0, fmt.Sprint("of ", requests))
+	output.PrintFigure(what+": failed requests", failed, relation, 0, fmt.Sprint("of ", requests))
 }
 
 func measureLatency(c *cluster, mode string) {
@@ -192,8 +191,8 @@ func losePackets(c *cluster) {
 		return retry(func(ctx context.Context) (*clientv3.PutResponse, error) { return clients[0].Put(ctx, key, "") }).Header.RaftTerm
 	}
 	before := term()
-	c.network.setDistances(impairment{loss: 0.01, jitter: 20 * time.Millisecond})
+	c.network.setDistances(impairment{LossPercent: 1, Jitter: 20 * time.Millisecond})
 	_, all := regionalLoad(clients, func() { time.Sleep(cmp.Or(*loadTime, 30*time.Minute)) })
-	members.PrintRow("packet-loss: elections", term()-before, "<=", 0, "terms")
+	output.PrintFigure("packet-loss: elections", term()-before, "<=", 0, "terms")
 	printFailed("packet-loss", all.summarize(0).failed, len(all.requests), false)
 }

@@ -10,6 +10,7 @@ import (
 
 	"orrery.invalid/tests/kubernetes/plane"
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 const apiSamples = 100
@@ -22,7 +23,7 @@ func compareAPIServers(c *cluster) {
 		what := "apiserver: median " + name
 		printFigure(what+", Orrery", fmt.Sprintf("%.1f", ours[at]), "ms", false, nil)
 		printFigure(what+", etcd", fmt.Sprintf("%.1f", theirs[at]), "ms", false, nil)
-		members.PrintRow(what+", ratio", fmt.Sprintf("%.2f", ours[at]/theirs[at]), "<=", 0.2, "times")
+		output.PrintFigure(what+", ratio", fmt.Sprintf("%.2f", ours[at]/theirs[at]), "<=", 0.2, "times")
 	}
 }
 
@@ -31,7 +32,7 @@ func apiLatencies(c *cluster, mode string) [2]float64 {
 	defer c.close()
 	clients := c.startRegions(mode)
 	p := must(plane.Start(context.Background(), plane.Config{
-		Binaries: *kubernetesBinaries, Home: must(os.MkdirTemp(*dir, "plane-")),
+		Binaries: *kubernetesBinaries, Home: must(os.MkdirTemp(c.network.dir, "plane-")),
 		Storage: plane.Storage{Endpoints: c.Endpoints()[size-1:]}, APIServers: 1, Nodes: 1,
 	}))
 	defer p.Stop()

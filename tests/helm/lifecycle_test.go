@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 func TestLifecycle(t *testing.T) {
@@ -18,7 +18,7 @@ func TestLifecycle(t *testing.T) {
 	notes := r.deploy()
 	w := r.startWriter(r.credentials("client"))
 	w.awaitWrite()
-	members.PrintRow("helm install until a write over TLS", time.Since(start), "<", 30*time.Second, "s")
+	output.PrintFigure("helm install until a write over TLS", time.Since(start), "<", 30*time.Second, "s")
 	w.step("install", 3, func() {})
 	checkInstallation(r, notes)
 

@@ -283,7 +283,7 @@ func TestALimitHoldsWithoutAllMembersAndBecomesExactWithThem(t *testing.T) {
 	client, away := newClient(t, w.Endpoints()[0]), w.Members[2]
 	w.set("--throughput 100000")
 	away.Kill()
-	eventually(t, patience, "the limit is set", func() bool {
+	eventually(t, "the limit is set", func() bool {
 		_, err := w.Throughput("set --limit shop/ --max-keys 1")
 		return err == nil
 	})
@@ -294,6 +294,6 @@ func TestALimitHoldsWithoutAllMembersAndBecomesExactWithThem(t *testing.T) {
 	}
 	expect(t, "exact before", isExact(), false)
 	check(t, away.Start())
-	eventually(t, patience, "the format is raised", isExact)
+	eventually(t, "the format is raised", isExact)
 	w.shows("shop/ 1 of 1")
 }

@@ -89,7 +89,7 @@ func (s *scenario) adoptOrRefuse() bool {
 		dir := m.Argument("--data-dir")
 		before := contents(s.t, dir)
 		adopt(s.t, m.Member)
-		eventually(s.t, patience, m.Name+" decides", func() bool {
+		eventually(s.t, m.Name+" decides", func() bool {
 			_, err := os.Stat(filepath.Join(dir, "etcd-before-orrery"))
 			return err == nil || !m.Process.Running()
 		})

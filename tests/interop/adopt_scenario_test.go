@@ -105,17 +105,11 @@ func (s *scenario) try(calls func(context.Context, *clientv3.Client)) {
 
 func (s *scenario) retry(what string, call func(context.Context) error) {
 	s.t.Helper()
-	for end := time.Now().Add(patience); ; time.Sleep(100 * time.Millisecond) {
+	succeeds(s.t, what, func() error {
 		ctx, cancel := context.WithTimeout(s.t.Context(), attemptTimeout)
-		err := call(ctx)
-		cancel()
-		if err == nil {
-			return
-		}
-		if time.Now().After(end) {
-			s.t.Fatalf("%s: %v", what, err)
-		}
-	}
+		defer cancel()
+		return call(ctx)
+	})
 }
 
 // settle waits until all that was proposed is decided, and notes ids and the term.

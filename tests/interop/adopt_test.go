@@ -94,7 +94,7 @@ func TestOfSeveralMembersTheOneThatHasMostIsAdopted(t *testing.T) {
 	// The first waits for a majority, also over a restart, while the other two go on as etcds.
 	c.Members[behind].Kill()
 	adopt(t, c.Members[behind])
-	eventually(t, patience, "it waits", func() bool {
+	eventually(t, "it waits", func() bool {
 		return strings.Contains(c.Members[behind].LogEnd(20), "adopting etcd's data")
 	})
 	c.Members[behind].Kill()

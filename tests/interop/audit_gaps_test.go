@@ -78,7 +78,7 @@ func TestHistoryWithoutAuditingIsReported(t *testing.T) {
 	check(t, os.RemoveAll(a.Members[0].Argument("--data-dir")))
 	a.restart(0)
 	a.logs("changes", `"reset"`)
-	eventually(t, patience, "a finding", func() bool {
+	eventually(t, "a finding", func() bool {
 		screen, _ := a.Do("status")
 		return strings.Contains(screen, "Auditing has ended")
 	})

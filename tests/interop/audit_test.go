@@ -39,7 +39,7 @@ func startAudited(t *testing.T, size int, flags ...string) audited {
 // caughtUp returns the changes of a member, once its log has a line with the key.
 func (a audited) caughtUp(m *members.Member, key string) (lines []members.AuditLine) {
 	a.t.Helper()
-	eventually(a.t, patience, m.Name+" logs "+key, func() bool {
+	eventually(a.t, m.Name+" logs "+key, func() bool {
 		lines = must(m.AuditLines("changes"))
 		return slices.ContainsFunc(lines, func(l members.AuditLine) bool { return slices.Contains(l.Put, key) })
 	})
@@ -52,7 +52,7 @@ func (a audited) logs(stream string, patterns ...string) {
 	a.t.Helper()
 	for _, pattern := range patterns {
 		expression := regexp.MustCompile(pattern)
-		eventually(a.t, patience, pattern, func() bool {
+		eventually(a.t, pattern, func() bool {
 			return slices.ContainsFunc(a.Members, func(m *members.Member) bool { return expression.Match(m.AuditText(stream)) })
 		})
 	}
@@ -84,7 +84,7 @@ func TestBlameNamesCertificatesAndLeases(t *testing.T) {
 	must(web.Put(ctx, "app/leased", "1", clientv3.WithLease(must(web.Grant(ctx, 2)).ID)))
 	lease := must(web.Leases(ctx)).Leases[0].ID
 	etcdctl(t, c.Endpoints(), "", slices.Concat(tool.Flags[1:], []string{"del", "app/gone"})...)
-	eventually(t, patience, "the expiry", func() bool { return must(web.Get(ctx, "app/leased")).Count == 0 })
+	eventually(t, "the expiry", func() bool { return must(web.Get(ctx, "app/leased")).Count == 0 })
 
 	blame := must(tool.Do("blame", "--prefix", "app/"))
 	for _, row := range []string{
@@ -247,7 +247,7 @@ func TestUnwritableAuditLogIsReportedAndLosesNothing(t *testing.T) {
 	must(client.Put(ctx, "a", "1"))
 	must(client.Delete(ctx, "a"))
 	must(client.Compact(ctx, must(client.Put(ctx, "last", "1")).Header.Revision))
-	eventually(t, patience, "a finding", func() bool {
+	eventually(t, "a finding", func() bool {
 		screen, _ := a.Do("status")
 		return strings.Contains(screen, "The audit log of m0 fails")
 	})
@@ -259,8 +259,8 @@ func TestUnwritableAuditLogIsReportedAndLosesNothing(t *testing.T) {
 	check(t, os.Remove(dir))
 	a.caughtUp(a.Members[0], "last")
 	a.logs("changes", `"put":\["a"\]`, `"deleted":\["a"\]`)
-	eventually(t, patience, "the compaction", func() bool { return a.Members[0].Logged("finished scheduled compaction") == 1 })
-	eventually(t, patience, "a healthy status", func() bool { _, err := a.Do("status"); return err == nil })
+	eventually(t, "the compaction", func() bool { return a.Members[0].Logged("finished scheduled compaction") == 1 })
+	eventually(t, "a healthy status", func() bool { _, err := a.Do("status"); return err == nil })
 }
 
 func TestVerifyFindsChangedLines(t *testing.T) {
@@ -273,7 +273,7 @@ func TestVerifyFindsChangedLines(t *testing.T) {
 	a.caughtUp(a.Members[0], "last")
 	text := string(a.Members[0].AuditText("changes"))
 	lines := slices.Collect(strings.Lines(text))
-	eventually(t, patience, "the copy on standard output", func() bool { return a.Members[0].Logged(lines[len(lines)-1]) == 1 })
+	eventually(t, "the copy on standard output", func() bool { return a.Members[0].Logged(lines[len(lines)-1]) == 1 })
 	verify := func(content string, flags ...string) string {
 		file := filepath.Join(t.TempDir(), "copy")
 		check(t, os.WriteFile(file, []byte(content), 0o600))

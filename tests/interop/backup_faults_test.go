@@ -25,7 +25,7 @@ func TestVerifyFindsAFlippedBitInAnyObject(t *testing.T) {
 	dir := t.TempDir()
 	b := startBackedUp(t, 1, "file://"+dir, nil, "--backup-checkpoint-bytes=500000")
 	large := b.fill("a/", 1, 600_000)
-	eventually(t, patience, "a second checkpoint", func() bool { return b.Tool().BackupStatus().Checkpoint.Revision >= large })
+	eventually(t, "a second checkpoint", func() bool { return b.Tool().BackupStatus().Checkpoint.Revision >= large })
 	b.fill("b/", 1, 100)
 	b.shipped()
 	contains(t, must(b.Tool(b.from...).Do("backup", "verify")), "The cluster has the same keys")
@@ -102,14 +102,14 @@ func TestAPanicStopsOnlyItsBackgroundJob(t *testing.T) {
 		"--backup-to=file://"+t.TempDir(), "--backup-key-file="+must(members.WriteSecret(t.TempDir(), "key")))
 	m := w.Members[0]
 	w.standBy(sourceAt(startEtcd(t).Endpoints()...))
-	eventually(t, patience, "a backup", func() bool { return w.BackupStatus().Restorable.Revision > 0 })
+	eventually(t, "a backup", func() bool { return w.BackupStatus().Restorable.Revision > 0 })
 	contains(t, page(t, m.URL()+"/metrics"), "orrery_background_panics_total 2")
 	expect(t, "panics in the log", m.Logged("panic in a background job"), 2)
 
 	w.order("cutover", "--quiet-for=0s")
 	_, err := newClient(t, m.URL()).Put(deadline(t), "stall-apply", "v")
 	expect(t, "a put whose application panics fails", err != nil, true)
-	eventually(t, patience, "a panic of the core ends the member", func() bool { return !m.Process.Running() })
+	eventually(t, "a panic of the core ends the member", func() bool { return !m.Process.Running() })
 }
 
 func TestABackupFollowsNewCredentialsToAStoreWithoutConditionalWrites(t *testing.T) {
@@ -122,7 +122,7 @@ func TestABackupFollowsNewCredentialsToAStoreWithoutConditionalWrites(t *testing
 	second.Be(objects.Unconditional)
 	must(second.Flag(dir))
 	revision := b.fill("a/", 3, 1)
-	eventually(t, patience, "a backup there", func() bool {
+	eventually(t, "a backup there", func() bool {
 		status := b.Tool().BackupStatus()
 		return len(status.Troubles) == 0 && status.Checkpoint.Revision >= revision
 	})
@@ -143,7 +143,7 @@ func TestASignalRemovesWhatARestoreHasDecrypted(t *testing.T) {
 		restore.Dir = t.TempDir()
 		restore.Env = append(os.Environ(), "TMPDIR="+restore.Dir)
 		check(t, restore.Start())
-		eventually(t, patience, "a store", func() bool { return len(must(filepath.Glob(restore.Dir+"/*/*/*"))) > 0 })
+		eventually(t, "a store", func() bool { return len(must(filepath.Glob(restore.Dir+"/*/*/*"))) > 0 })
 		check(t, restore.Process.Signal(syscall.SIGTERM))
 		expect(t, flag+" fails", restore.Wait() != nil, true)
 		expect(t, flag+" leaves", fmt.Sprint(must(os.ReadDir(restore.Dir))), "[]")

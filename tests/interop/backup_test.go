@@ -38,7 +38,7 @@ func startBackedUp(t *testing.T, size int, url string, shared []string, flags ..
 func (b *backedUp) shipped() int64 {
 	b.t.Helper()
 	revision := must(b.client.Get(deadline(b.t), "none")).Header.Revision
-	eventually(b.t, patience, "all is shipped", func() bool { return b.Tool().BackupStatus().Restorable.Revision >= revision })
+	eventually(b.t, "all is shipped", func() bool { return b.Tool().BackupStatus().Restorable.Revision >= revision })
 	return revision
 }
 
@@ -151,7 +151,7 @@ func TestAnObjectStoreThatFailsAndLiesCostsNoWrite(t *testing.T) {
 				"--snapshot-count=5", "--snapshot-catchup-entries=1")
 			store.Be(objects.Gone)
 			b.fill("gone/", 50, 100)
-			eventually(t, patience, "it is behind, and says why", func() bool {
+			eventually(t, "it is behind, and says why", func() bool {
 				status := b.Tool().BackupStatus()
 				return status.BehindSeconds > 2 && len(status.Troubles) > 0
 			})
@@ -182,15 +182,15 @@ func TestATrialFindsDamageAndOnlyWhatIsTooOldIsDeleted(t *testing.T) {
 	b := startBackedUp(t, 1, "file://"+dir, nil, "--backup-trial-interval=1s", "--backup-retention-days=0")
 	tried := func() {
 		revision := b.fill("a/", 5, 100)
-		eventually(t, patience, "a trial", func() bool { return b.Tool().BackupStatus().Trial.Revision >= revision })
+		eventually(t, "a trial", func() bool { return b.Tool().BackupStatus().Trial.Revision >= revision })
 	}
 	tried()
 	parts := func() []string { return must(filepath.Glob(dir + "/*/*/parts/*/*")) }
 	first := parts()[0]
 	check(t, os.WriteFile(first, []byte("rotten"), 0o600))
-	eventually(t, patience, "the trial fails", func() bool { return b.Members[0].Logged("backup restore test failed") > 0 })
+	eventually(t, "the trial fails", func() bool { return b.Members[0].Logged("backup restore test failed") > 0 })
 	tried()
-	eventually(t, patience, "the old checkpoint is gone", func() bool { return len(parts()) == 1 && parts()[0] != first })
+	eventually(t, "the old checkpoint is gone", func() bool { return len(parts()) == 1 && parts()[0] != first })
 	expect(t, "the hash", hashOf(t, b.restored(1, "--bump-revision=0"), 0), hashOf(t, b.client, 0))
 }
 
@@ -201,7 +201,7 @@ func TestADirectoryThatMembersDoNotShareIsNamed(t *testing.T) {
 		m.Set("--backup-to", "file://"+t.TempDir())
 	}
 	check(t, c.Start("--backup-trial-interval=1s", "--backup-key-file="+must(members.WriteSecret(t.TempDir(), "key"))))
-	eventually(t, patience, "it is named", func() bool {
+	eventually(t, "it is named", func() bool {
 		return strings.Contains(fmt.Sprint(c.Tool().BackupStatus().Troubles), "all members must share it")
 	})
 	contains(t, refusal(c.Tool().Do("upgrade", "check")), "Blockers:\n  backup: m", "Restart no member")

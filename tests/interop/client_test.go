@@ -273,7 +273,7 @@ func TestLeaseIsKeptAliveAcrossALeaderChange(t *testing.T) {
 	found, err := client.Get(ctx, "lease/kept")
 	check(t, err)
 	expect(t, "keys of the lease that was kept", len(found.Kvs), 1)
-	eventually(t, 4*ttl*time.Second, "the other lease runs out", func() bool {
+	eventually(t, "the other lease runs out", func() bool {
 		found, err := client.Get(ctx, "lease/left")
 		return err == nil && len(found.Kvs) == 0
 	})

@@ -6,6 +6,7 @@ package interop
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -20,7 +21,9 @@ import (
 )
 
 const (
-	// No test waits longer for anything.
+	// Longer than any condition takes on a busy machine.
+	patience = 2 * time.Minute
+	// The deadline of all requests of a test.
 	testDeadline = 5 * time.Minute
 	poll         = 10 * time.Millisecond
 )
@@ -134,14 +137,29 @@ func expect(t *testing.T, what string, got, want any) {
 	}
 }
 
-func eventually(t *testing.T, within time.Duration, what string, holds func() bool) {
+// eventually is the one way in which these tests wait for a condition.
+func eventually(t *testing.T, what string, holds func() bool) {
 	t.Helper()
-	for end := time.Now().Add(within); time.Now().Before(end); time.Sleep(poll) {
+	succeeds(t, what, func() error {
 		if holds() {
+			return nil
+		}
+		return errors.New("it does not hold")
+	})
+}
+
+// succeeds is eventually for an attempt that can say what is wrong. The pause grows with the wait.
+func succeeds(t *testing.T, what string, attempt func() error) {
+	t.Helper()
+	for start := time.Now(); ; time.Sleep(min(max(time.Since(start)/20, poll), 20*poll)) {
+		err := attempt()
+		if err == nil {
 			return
 		}
+		if time.Since(start) > patience {
+			t.Fatalf("not in %v: %s: %v", patience, what, err)
+		}
 	}
-	t.Fatalf("not in %v: %s", within, what)
 }
 
 // goList is what the go command knows of modules.

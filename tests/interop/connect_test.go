@@ -18,9 +18,6 @@ import (
 	"orrery.invalid/tests/members"
 )
 
-// Longer than anything takes here on a busy machine.
-const patience = time.Minute
-
 // watcher is an Orrery, and the tool that gives it orders about a cluster called "old".
 type watcher struct {
 	*cluster
@@ -71,15 +68,14 @@ func (w *watcher) refuses(words string, arguments ...string) {
 
 func (w *watcher) until(what string, holds func(members.Report) bool) members.Report {
 	w.t.Helper()
-	for end := time.Now().Add(patience); ; time.Sleep(100 * time.Millisecond) {
-		report, err := w.Report("show", "--name=old")
-		if err == nil && holds(report) {
-			return report
+	var report members.Report
+	succeeds(w.t, what, func() (err error) {
+		if report, err = w.Report("show", "--name=old"); err == nil && !holds(report) {
+			err = fmt.Errorf("%+v", report)
 		}
-		if time.Now().After(end) {
-			w.t.Fatalf("not %s: %v %+v", what, err, report)
-		}
-	}
+		return err
+	})
+	return report
 }
 
 func hasStatus(status string) func(members.Report) bool {
@@ -129,7 +125,7 @@ func TestAClusterIsWatchedOverAndNothingChangesThere(t *testing.T) {
 		return r.ConnectivityStatus == "Offline" && r.Reason == old.Endpoints()[0]+": connection refused"
 	})
 	metrics := w.Members[w.leader()].URL() + "/metrics"
-	eventually(t, patience, "a metric", func() bool {
+	eventually(t, "a metric", func() bool {
 		page := must(http.Get(metrics))
 		defer page.Body.Close()
 		return strings.Contains(string(must(io.ReadAll(page.Body))), `orrery_connected_cluster_up{name="old"} 0`)
@@ -210,7 +206,7 @@ func TestAStandbyIsNotMoreOpenThanItsSource(t *testing.T) {
 	w.until("a standby", hasState("Standby"))
 	atSource("auth", "disable", "--user=root:password")
 	for _, call := range [][]string{{"get", "secret"}, {"get", "secret", "--consistency=s"}, {"put", "k", "v"}, {"lease", "list"}} {
-		eventually(t, patience, "a refusal of "+call[0], func() bool {
+		eventually(t, "a refusal of "+call[0], func() bool {
 			output, err := printed(command(t, w.Endpoints(), "", call...))
 			return err != nil && strings.Contains(output, reason)
 		})

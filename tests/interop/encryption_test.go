@@ -35,7 +35,7 @@ func prepareEncrypted(t *testing.T, size int) encrypted {
 func (e encrypted) wait() (all []members.EncryptionStatus) {
 	e.t.Helper()
 	var err error
-	eventually(e.t, patience, "the members are done", func() bool { all, err = e.Encryption("status", "--wait"); return err == nil })
+	eventually(e.t, "the members are done", func() bool { all, err = e.Encryption("status", "--wait"); return err == nil })
 	return all
 }
 
@@ -81,7 +81,7 @@ func (e encrypted) restartWith(flags ...string) {
 // expectStatus waits until `orrery status` says all of this.
 func (e encrypted) expectStatus(words ...string) {
 	e.t.Helper()
-	eventually(e.t, patience, fmt.Sprint("the status says ", words), func() bool {
+	eventually(e.t, fmt.Sprint("the status says ", words), func() bool {
 		screen, _ := e.Do("status", "--output=json")
 		return !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(screen, word) })
 	})
@@ -103,7 +103,7 @@ func TestConversionAndRotationOfARunningCluster(t *testing.T) {
 	client := newClient(t, c.Endpoints()[:2]...)
 	must(client.Put(deadline(t), planted, planted))
 	contains(t, refusal(e.Do("encryption", "rotate")), "cannot rotate the key of m0: ", "encryption is off")
-	eventually(t, patience, "the witness's log has the key", func() bool { return len(must(witness.FilesWith(planted))) > 0 })
+	eventually(t, "the witness's log has the key", func() bool { return len(must(witness.FilesWith(planted))) > 0 })
 
 	witness.Kill()
 	witness.Set("--encryption-key-file", e.keyFile)
@@ -126,7 +126,7 @@ func TestConversionAndRotationOfARunningCluster(t *testing.T) {
 	contains(t, page(t, c.Endpoints()[0]+"/metrics"), "orrery_encryption_master_key_unavailable 1")
 	check(t, os.WriteFile(e.keyFile, old, 0o600))
 	check(t, members.PrependKey(e.keyFile))
-	eventually(t, patience, "the keys are wrapped again", func() bool {
+	eventually(t, "the keys are wrapped again", func() bool {
 		return !slices.ContainsFunc(e.wait(), func(s members.EncryptionStatus) bool { return s.Keys[0].MasterKey == before[0].Keys[0].MasterKey })
 	})
 	check(t, os.WriteFile(e.keyFile, bytes.TrimSuffix(must(os.ReadFile(e.keyFile)), old), 0o600))

@@ -119,7 +119,7 @@ func TestErrorsOfMembership(t *testing.T) {
 		_, err = at.cluster.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: status.Header.MemberId})
 		refusedAs(t, err, rpctypes.ErrGRPCMemberNotLearner)
 
-		eventually(t, testDeadline, "the cluster counts as healthy", func() bool {
+		eventually(t, "the cluster counts as healthy", func() bool {
 			err = add(true, gone)
 			return said(err) != said(rpctypes.ErrGRPCUnhealthy)
 		})
@@ -171,7 +171,7 @@ func TestErrorsOfDowngradesAndSizes(t *testing.T) {
 		validate, enable := pb.DowngradeRequest_VALIDATE, pb.DowngradeRequest_ENABLE
 		refusedAs(t, downgrade(validate, "v3.6"), rpctypes.ErrGRPCWrongDowngradeVersionFormat)
 		var err error
-		eventually(t, testDeadline, "the cluster has a version", func() bool {
+		eventually(t, "the cluster has a version", func() bool {
 			err = downgrade(validate, "3.4")
 			return said(err) != said(rpctypes.ErrGRPCClusterVersionUnavailable)
 		})

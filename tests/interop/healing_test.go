@@ -25,7 +25,7 @@ func prepareHealing(t *testing.T) (*cluster, []string) {
 
 func logs(t *testing.T, m *members.Member, words string) {
 	t.Helper()
-	eventually(t, patience, m.Name+" logs: "+words, func() bool { return m.Logged(words) > 0 })
+	eventually(t, m.Name+" logs: "+words, func() bool { return m.Logged(words) > 0 })
 }
 
 // voters are the names of all members, none of which may be a learner.
@@ -60,7 +60,7 @@ func TestMembersWhoseDataIsLostOrDamagedComeBackByThemselves(t *testing.T) {
 		logged := func() bool {
 			return bytes.Contains(must(os.ReadFile(must(filepath.Glob(m.Argument("--data-dir") + "/member/log/*.log"))[0])), []byte(members.Spoilable))
 		}
-		eventually(t, patience, "it is on the disk", logged)
+		eventually(t, "it is on the disk", logged)
 		mishap(m, m.Argument("--data-dir"))
 		logs(t, m, tookItsPlace)
 		found := must(newClient(t, m.URL()).Get(ctx, "k", clientv3.WithPrefix()))
@@ -81,7 +81,7 @@ func TestAMemberThatFailsForWantOfItsDirectoryComesBack(t *testing.T) {
 	m, client := c.Members[0], newClient(t, c.Members[1].URL())
 	must(client.Put(deadline(t), "kept", "v"))
 	check(t, os.RemoveAll(m.Argument("--data-dir")))
-	eventually(t, patience, "it fails", func() bool {
+	eventually(t, "it fails", func() bool {
 		waits(func(ctx context.Context) error { _, err := client.Put(ctx, "k", "v"); return err })
 		return m.Logged("member stopped on a fatal error") > 0
 	})
@@ -114,7 +114,7 @@ func TestAMemberThatStoresSomethingElseIsOutvotedOnlyByAMajority(t *testing.T) {
 	logs(t, odd, "differs from that of the majority in /registry/pods/")
 	logs(t, odd, tookItsPlace)
 	expect(t, "its value", string(must(newClient(t, odd.URL()).Get(ctx, "/registry/pods/a/b", clientv3.WithSerializable())).Kvs[0].Value), "to be changed")
-	eventually(t, patience, "the other one is cleared", func() bool {
+	eventually(t, "the other one is cleared", func() bool {
 		return strings.Contains(page(t, c.Members[1].URL()+"/metrics"), "orrery_member_damaged 0")
 	})
 }

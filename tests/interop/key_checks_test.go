@@ -54,17 +54,17 @@ func TestAReplacedBackupKeyIsAFailureUntilItReturns(t *testing.T) {
 	store := []string{"--backup-to=file://" + t.TempDir(), "--backup-key-file=" + file}
 	check(t, e.Start(store...))
 	works := func() bool { _, err := e.Do("backup", "status"); return err == nil }
-	eventually(t, patience, "the backup works", works)
+	eventually(t, "the backup works", works)
 	key := must(os.ReadFile(file))
 	check(t, os.WriteFile(file, []byte(members.NewSecret()), 0o600))
 	e.expectStatus("backup-failing", "no longer has the key in use")
 	e.restartWith()
-	eventually(t, patience, "the wrong key is reported", func() bool {
+	eventually(t, "the wrong key is reported", func() bool {
 		_, err := e.Do("backup", "status")
 		return err != nil && strings.Contains(err.Error(), "another key")
 	})
 	check(t, os.WriteFile(file, key, 0o600))
 	e.restartWith()
-	eventually(t, patience, "the backup works again", works)
+	eventually(t, "the backup works again", works)
 	must(e.Do("backup", append([]string{"verify"}, store...)...))
 }

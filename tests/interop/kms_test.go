@@ -72,7 +72,7 @@ func (p *plugin) set(keyID string, isLossy bool) {
 
 func (e encrypted) expectMasterKey(prefix string) {
 	e.t.Helper()
-	eventually(e.t, patience, "the master key is "+prefix, func() bool {
+	eventually(e.t, "the master key is "+prefix, func() bool {
 		return !slices.ContainsFunc(e.wait(), func(s members.EncryptionStatus) bool { return !strings.HasPrefix(s.Keys[0].MasterKey, prefix) })
 	})
 }

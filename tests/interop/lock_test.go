@@ -75,7 +75,7 @@ func lockRequest(lease int64) *lpb.LockRequest {
 func (c caller) waitKeys(t *testing.T, ctx context.Context, count int64) {
 	t.Helper()
 	request := &pb.RangeRequest{Key: []byte("lock/"), RangeEnd: []byte("lock0"), CountOnly: true}
-	eventually(t, testDeadline, fmt.Sprint(count, " keys"), func() bool {
+	eventually(t, fmt.Sprint(count, " keys"), func() bool {
 		found, err := c.kv.Range(ctx, request)
 		return err == nil && found.Count == count
 	})
@@ -142,7 +142,7 @@ func TestAWaitForALockOutlivesTheLeader(t *testing.T) {
 	waiting := other.beginLock(ctx, other.grant(t, ctx))
 	other.waitKeys(t, ctx, 2)
 	c.Members[leader].Kill()
-	eventually(t, testDeadline, "the lock is let go", func() bool {
+	eventually(t, "the lock is let go", func() bool {
 		_, err := one.lock.Unlock(ctx, &lpb.UnlockRequest{Key: held.Key})
 		return err == nil
 	})

@@ -124,7 +124,7 @@ func TestRestoredClusterGrows(t *testing.T) {
 	home := t.TempDir()
 	fourth := must(members.NewMember(orrery(t), home, "http", "m3"))
 	// Members that have just met are no healthy cluster yet.
-	eventually(t, testDeadline, "a member can be added", func() bool {
+	eventually(t, "a member can be added", func() bool {
 		add := command(t, c.Endpoints(), "", "member", "add", "m3", "--peer-urls="+fourth.PeerURL())
 		return add.Run() == nil
 	})
@@ -290,7 +290,7 @@ func readyForEtcd(t *testing.T, endpoints []string) {
 		return
 	}
 	client := newClient(t, endpoints...)
-	eventually(t, patience, "the storage version", func() bool {
+	eventually(t, "the storage version", func() bool {
 		// Refused until the cluster has decided on its version, and once it is under way.
 		_, _ = client.Downgrade(deadline(t), clientv3.DowngradeEnable, "3.6")
 		return must(client.Status(deadline(t), endpoints[0])).StorageVersion == "3.6.0"

@@ -89,7 +89,7 @@ func TestARenewalAtTheOldClusterIsNamedAndKeepsItsLease(t *testing.T) {
 	ctx := deadline(t)
 	lease := must(here.Grant(ctx, 12)).ID
 	must(here.Put(ctx, "lock", "v", clientv3.WithLease(lease)))
-	eventually(t, patience, "the key is there", func() bool { return must(there.Get(ctx, "lock")).Count == 1 })
+	eventually(t, "the key is there", func() bool { return must(there.Get(ctx, "lock")).Count == 1 })
 	for range 30 {
 		must(there.KeepAliveOnce(ctx, lease))
 		time.Sleep(500 * time.Millisecond)
@@ -104,7 +104,7 @@ func TestAFailoverAfterARollbackGivesLeasesTheirFullTime(t *testing.T) {
 	w.standBy(sourceAt(old.Endpoints()...))
 	here, ctx := newClient(t, w.Endpoints()...), deadline(t)
 	lease := must(here.Grant(ctx, 100)).ID
-	eventually(t, patience, "time passes", func() bool { return must(here.TimeToLive(ctx, lease)).TTL < 93 })
+	eventually(t, "time passes", func() bool { return must(here.TimeToLive(ctx, lease)).TTL < 93 })
 	w.order("cutover", "--quiet-for=0s")
 	w.order("rollback")
 	promised := time.Now().Add(100 * time.Second)
@@ -130,7 +130,7 @@ func TestWhatACutoverWouldBreakIsReportedBefore(t *testing.T) {
 	w.until("in step", func(r members.Report) bool { return r.Standby.Revision >= last })
 	w.refuses("--quiet-for cannot be verified", "cutover", "--quiet-for=10m")
 	// The deletion counts as a direct write until the leader's next look at the source.
-	eventually(t, patience, "a cutover", func() bool { _, err := w.Run("cutover", "-n", "old", "--quiet-for=0s"); return err == nil })
+	eventually(t, "a cutover", func() bool { _, err := w.Run("cutover", "-n", "old", "--quiet-for=0s"); return err == nil })
 	contains(t, fmt.Sprint(w.order("rollback", "--dry-run").Steps), "read-only standby, and reject writes")
 }
 

@@ -26,7 +26,7 @@ func TestThePageSaysWhetherAllIsWellToThoseWhoMayKnow(t *testing.T) {
 	url := b.Members[leader].URL() + "/ui"
 	says := func(words string) {
 		t.Helper()
-		eventually(t, patience, words, func() bool { return strings.Contains(page(t, url), words) })
+		eventually(t, words, func() bool { return strings.Contains(page(t, url), words) })
 	}
 	says("/registry/secrets/</span></td><td>1")
 	says("Cluster is healthy")

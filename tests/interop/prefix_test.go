@@ -121,7 +121,7 @@ func TestLeasesAndCompactionsReachBothSidesOfAPrefix(t *testing.T) {
 	first := must(here.Put(ctx, "kind/held", "v", clientv3.WithLease(lease))).Header.Revision
 	must(here.Put(ctx, "held", "v", clientv3.WithLease(lease)))
 	must(here.Put(ctx, "brief", "v", clientv3.WithLease(must(there.Grant(ctx, 7)).ID)))
-	eventually(t, patience, "a longer lease ends", func() bool { return must(here.Get(ctx, "brief")).Count == 0 })
+	eventually(t, "a longer lease ends", func() bool { return must(here.Get(ctx, "brief")).Count == 0 })
 	expect(t, "keys of a lease that is held", count(), int64(2))
 	must(here.Revoke(ctx, lease))
 	expect(t, "once it is revoked", count(), int64(0))
@@ -129,7 +129,7 @@ func TestLeasesAndCompactionsReachBothSidesOfAPrefix(t *testing.T) {
 	fails(t, err, "lease not found")
 
 	// As an API server does it.
-	eventually(t, patience, "a compaction here", func() bool {
+	eventually(t, "a compaction here", func() bool {
 		must(here.Compact(ctx, must(here.Put(ctx, "compact_rev_key", "1")).Header.Revision, clientv3.WithCompactPhysical()))
 		_, err := here.Get(ctx, "kind/held", clientv3.WithRev(first))
 		return err == rpctypes.ErrCompacted
@@ -170,7 +170,7 @@ func TestTheSourcesUsersDecideOnBothSidesOfAPrefix(t *testing.T) {
 	fails(t, watched.Err(), "permission denied")
 	refused(t, w.Endpoints(), "changed at the source", "user", "add", "x:y", "--user=root:r")
 	etcdctl(t, old.Endpoints(), "", "user", "revoke-role", "reader", "readers", "--user=root:r")
-	eventually(t, patience, "the right is gone", func() bool { _, err := reader.Get(ctx, "b"); return err != nil })
+	eventually(t, "the right is gone", func() bool { _, err := reader.Get(ctx, "b"); return err != nil })
 }
 
 func TestKillsInTheSwitchOfAPrefixLoseNoWrite(t *testing.T) {

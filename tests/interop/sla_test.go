@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 )
 
 func slaCommand(t *testing.T, flags ...string) *exec.Cmd {
@@ -78,7 +77,7 @@ func TestSLAReadsStronglyDespiteAWeakerDefaultAndCanBeInterrupted(t *testing.T) 
 	check(t, sla.Start())
 	expect(t, "first message", must(messages.ReadString('\n')), "probing for 3600s\n")
 	client := newClient(t, c.Endpoints()[0])
-	eventually(t, time.Minute, "a write", func() bool { return must(client.Get(deadline(t), "a")).Header.Revision > 1 })
+	eventually(t, "a write", func() bool { return must(client.Get(deadline(t), "a")).Header.Revision > 1 })
 	c.Members[1].Kill()
 	c.Members[2].Kill()
 	check(t, sla.Process.Signal(os.Interrupt))

@@ -126,7 +126,7 @@ func TestURIsNameUsersAndTenants(t *testing.T) {
 
 	tool := s.Tool(s.flags(s.ca.Pair("admin"))...)
 	must(tool.Throughput("set -n shop --certificates " + shopID + " --throughput 400"))
-	eventually(t, patience, "a put that is charged to the tenant", func() bool {
+	eventually(t, "a put that is charged to the tenant", func() bool {
 		must(shop.Put(ctx, "shop/a", "2"))
 		var usage struct {
 			Tenants []struct {
@@ -160,7 +160,7 @@ func TestCommonNameAndURIDoNotReplaceEachOther(t *testing.T) {
 	expect(t, "one URI", s.accepts(s.issue("a", root, shopID)), true)
 	expect(t, "no URI", s.accepts(s.issue("a", root)), false)
 	expect(t, "two URIs", s.accepts(s.issue("a", root, shopID, adminID)), false)
-	eventually(t, patience, "the reason in the log", func() bool {
+	eventually(t, "the reason in the log", func() bool {
 		return s.Members[0].Logged("expected exactly one URI SAN, found 2") > 0
 	})
 
@@ -193,7 +193,7 @@ func TestPeerURIDecidesWhoMayJoin(t *testing.T) {
 	admin := s.client(s.TLS)
 	s.Members = append(s.Members, m)
 	check(t, m.Start())
-	eventually(t, patience, "a rejection", func() bool { return s.Members[0].Logged(shopID+`\" is not allowed`) > 0 })
+	eventually(t, "a rejection", func() bool { return s.Members[0].Logged(shopID+`\" is not allowed`) > 0 })
 	expect(t, "members", len(must(admin.MemberList(deadline(t))).Members), 1)
 
 	s.issue("new", x509.Certificate{}, storeID+"/new")
@@ -211,7 +211,7 @@ func outlives(t *testing.T, flags ...string) bool {
 	expect(t, "the watch is created", (<-events).Created, true)
 	time.Sleep(time.Until(end.Add(2 * time.Second)))
 	if len(flags) > 0 {
-		eventually(t, patience, "a rejected reconnect", func() bool { return s.Members[0].Logged("certificate has expired") > 0 })
+		eventually(t, "a rejected reconnect", func() bool { return s.Members[0].Logged("certificate has expired") > 0 })
 		time.Sleep(2 * time.Second)
 	}
 	must(s.client(s.TLS).Put(ctx, "a", "1"))
@@ -266,12 +266,12 @@ func TestPeerIsCutOffUnlessItsCertificateIsRenewed(t *testing.T) {
 	isCurrent := func() bool {
 		return string(must(last.Get(ctx, "a", clientv3.WithSerializable())).Kvs[0].Value) == "after"
 	}
-	eventually(t, patience, "a write before the expiry", func() bool { return put("before") })
+	eventually(t, "a write before the expiry", func() bool { return put("before") })
 	must(last.Get(ctx, "a"))
 	time.Sleep(time.Until(end.Add(2 * time.Second)))
-	eventually(t, patience, "a write after the expiry", func() bool { return put("after") })
+	eventually(t, "a write after the expiry", func() bool { return put("after") })
 	time.Sleep(time.Second)
 	expect(t, "the expired member has the write", isCurrent(), false)
 	renew(2, time.Time{})
-	eventually(t, patience, "the renewed member catches up", isCurrent)
+	eventually(t, "the renewed member catches up", isCurrent)
 }

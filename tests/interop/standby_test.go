@@ -36,7 +36,7 @@ func (w *watcher) expectInStep(old *cluster, floor int64) {
 		func(s server) string { return asked(w.t, s, &pb.LeaseLeasesRequest{}) },
 		func(s server) string { return asked(w.t, s, &pb.HashKVRequest{Revision: last}) },
 	} {
-		eventually(w.t, patience, "the same leases and floor", func() bool { return request(ours) == request(etcds) })
+		eventually(w.t, "the same leases and floor", func() bool { return request(ours) == request(etcds) })
 	}
 	expectSameStore(w.t, history{revision: last, floor: floor}, ours, etcds)
 }
@@ -229,13 +229,13 @@ func TestUsersFollowBothWays(t *testing.T) {
 
 	root(old, "user", "add", "named", "--no-password")
 	root(old, "user", "add", "gone:x")
-	eventually(t, patience, "the same users", func() bool { return users(t, w.Endpoints()) == users(t, old.Endpoints()) })
+	eventually(t, "the same users", func() bool { return users(t, w.Endpoints()) == users(t, old.Endpoints()) })
 	w.order("cutover", "--quiet-for=0s")
 	root(w.cluster, "user", "delete", "gone")
 	root(w.cluster, "role", "grant-permission", "readers", "readwrite", "own/", "--prefix")
 	etcdctl(t, w.Endpoints(), "other\n", "user", "passwd", "reader", "--interactive=false", "--user=root:r")
 	w.order("rollback")
 	expectRights(t, old.Endpoints())
-	eventually(t, patience, "the same users", func() bool { return users(t, w.Endpoints()) == users(t, old.Endpoints()) })
+	eventually(t, "the same users", func() bool { return users(t, w.Endpoints()) == users(t, old.Endpoints()) })
 	expectRights(t, w.Endpoints())
 }

@@ -93,7 +93,7 @@ func (l *load) goesOn() {
 	l.t.Helper()
 	count := func() int { l.mutex.Lock(); defer l.mutex.Unlock(); return len(l.acknowledged) }
 	wanted := count() + 20
-	eventually(l.t, patience, "writes", func() bool { return count() >= wanted })
+	eventually(l.t, "writes", func() bool { return count() >= wanted })
 }
 
 // finish expects every acknowledged write in the watch and in the store, at its revision.
@@ -106,7 +106,7 @@ func (l *load) finish() {
 	for _, kv := range all.Kvs {
 		stored[kv.ModRevision] = string(kv.Key)
 	}
-	eventually(l.t, patience, "all events", func() bool {
+	eventually(l.t, "all events", func() bool {
 		l.mutex.Lock()
 		defer l.mutex.Unlock()
 		return l.seen[all.Header.Revision] != ""
@@ -206,7 +206,7 @@ func TestCutoverNamesWhoWritesPastIt(t *testing.T) {
 	through, ctx := newClient(t, w.Endpoints()...), deadline(t)
 	// Neither a write through it nor the end of a lease is anybody else's.
 	must(through.Put(ctx, "brief", "v", clientv3.WithLease(must(through.Grant(ctx, 2)).ID)))
-	eventually(t, patience, "the lease ends", func() bool { return must(through.Get(ctx, "brief")).Count == 0 })
+	eventually(t, "the lease ends", func() bool { return must(through.Get(ctx, "brief")).Count == 0 })
 	expect(t, "steps", len(w.order("cutover", "--quiet-for=4s", "--dry-run").Steps), 4)
 
 	etcdctl(t, old.Endpoints(), "", "put", "/registry/masterleases/192.0.2.7", "v")
@@ -234,7 +234,7 @@ func TestLeasesAndLargeRevisionsKeepTheSourceInStep(t *testing.T) {
 	w.order("cutover", "--quiet-for=0s")
 	count := func() int64 { return must(client.Get(ctx, "many/", clientv3.WithPrefix())).Count }
 	// 300 keys that are no neighbours go in one revision, and then 300 that are.
-	eventually(t, patience, "the brief lease ends here", func() bool { return count() == 300 })
+	eventually(t, "the brief lease ends here", func() bool { return count() == 300 })
 	if left := must(client.TimeToLive(ctx, long)); left.GrantedTTL != 1000 || left.TTL > 998 || left.TTL < 800 {
 		t.Fatalf("the long lease has %d of %d seconds", left.TTL, left.GrantedTTL)
 	}
@@ -259,10 +259,10 @@ func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
 	has := func(count int64) func() bool {
 		return func() bool { return must(there.Get(ctx, "held")).Count == count }
 	}
-	eventually(t, patience, "the key is there", has(1))
+	eventually(t, "the key is there", has(1))
 	link.Cut(true)
 	must(client.Put(ctx, "meanwhile", "v"))
-	eventually(t, patience, "the lease ends there", has(0))
+	eventually(t, "the lease ends there", has(0))
 	link.Cut(false)
 	w.until("out of step", hasState("OutOfStep"))
 	// After a slow comparison the next is postponed, for longer than the lease would last in a restored source.
@@ -289,7 +289,7 @@ for n in $(seq 600); do [ -e ours.db ] || exit 0; sleep 0.1; done
 		return strings.Contains(fmt.Sprint(r.Hindrances), "has failed: exit status: 3: no way to http://127.0.0.1:")
 	})
 	saved := filepath.Join(dir, "ours.db")
-	eventually(t, patience, "the second attempt", func() bool { _, err := os.Stat(saved); return err == nil })
+	eventually(t, "the second attempt", func() bool { _, err := os.Stat(saved); return err == nil })
 	w.until("the state says so", hasState("Rebuilding"))
 	rebuild(t, old, w, saved)
 	expect(t, "snapshots that are left", len(must(filepath.Glob(w.Members[0].Argument("--data-dir")+"/member/snapshots/*/*.db"))), 0)

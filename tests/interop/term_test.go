@@ -107,7 +107,7 @@ func TestTheTermDoesNotFallInAMoveUnderOneClusterID(t *testing.T) {
 			expectNoLowerTerm(t, w.cluster, before)
 
 			before = afterElections(old, 3)
-			eventually(t, patience, "the cutover", func() bool {
+			eventually(t, "the cutover", func() bool {
 				_, err := w.Run("cutover", "--name=old", "--quiet-for=1s")
 				return err == nil
 			})
@@ -118,7 +118,7 @@ func TestTheTermDoesNotFallInAMoveUnderOneClusterID(t *testing.T) {
 
 			// etcd's term can't be raised from outside, so the operator is told.
 			afterElections(w.cluster, 1)
-			eventually(t, patience, "the rollback", func() bool {
+			eventually(t, "the rollback", func() bool {
 				said, err := w.Run("rollback", "--name=old")
 				return err == nil && strings.Contains(said, "the same cluster id and a lower term")
 			})

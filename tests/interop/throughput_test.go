@@ -31,7 +31,7 @@ func (w *watcher) set(line string) {
 // shows waits for a line with these words, in this order.
 func (w *watcher) shows(words string) {
 	w.t.Helper()
-	eventually(w.t, patience, words, func() bool {
+	eventually(w.t, words, func() bool {
 		return strings.Contains(strings.Join(strings.Fields(must(w.Throughput("show"))), " "), words)
 	})
 }

@@ -30,7 +30,7 @@ func TestEveryCommandThatReportsPrintsOneJSONValue(t *testing.T) {
 	variables := []string{"ETCDCTL_ENDPOINTS= " + w.Endpoints()[0] + ", ", "ETCD_BACKUP_TO=" + target, "ETCD_BACKUP_KEY_FILE=" + key}
 	etcdctl(t, w.Endpoints(), "", "put", "a", "old")
 	etcdctl(t, w.Endpoints(), "", "put", "a", "new")
-	eventually(t, patience, "the backup", func() bool {
+	eventually(t, "the backup", func() bool {
 		listed, _ := runTool(t, "backup list", "", variables...)
 		return strings.Contains(listed, " to 3")
 	})

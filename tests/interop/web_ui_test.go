@@ -61,7 +61,7 @@ func TestWebUIInABrowser(t *testing.T) {
 	url := b.Members[leader].URL() + "/ui"
 	shows := func(words ...string) {
 		t.Helper()
-		eventually(t, patience, words[0], func() bool { ui.open(url); return strings.Contains(ui.text(), words[0]) })
+		eventually(t, words[0], func() bool { ui.open(url); return strings.Contains(ui.text(), words[0]) })
 		contains(t, ui.text(), words...)
 	}
 	shows("monitored")
@@ -131,7 +131,7 @@ func TestWebUIInABrowserRefreshesInPlace(t *testing.T) {
 	before, client := position(), newClient(t, c.Endpoints()...)
 	shows := func(words string) func() bool { return func() bool { return strings.Contains(ui.text(), words) } }
 	must(client.Put(deadline(t), "a", "1"))
-	eventually(t, patience, "the new revision", shows("Revision\t2"))
+	eventually(t, "the new revision", shows("Revision\t2"))
 	expect(t, "the scroll position", position(), before)
 	expect(t, "the focus is kept", ui.eval("document.activeElement == link"), true)
 
@@ -141,10 +141,10 @@ func TestWebUIInABrowserRefreshesInPlace(t *testing.T) {
 	expect(t, "a paused page is unchanged", shows("Revision\t2")(), true)
 	ui.click("#refresh")
 	c.Members[0].Kill()
-	eventually(t, patience, "the warning", shows("out of date"))
+	eventually(t, "the warning", shows("out of date"))
 	ui.checkLayouts("stale")
 	c.restart(0)
-	eventually(t, patience, "the page after the restart", shows("Revision\t3"))
+	eventually(t, "the page after the restart", shows("Revision\t3"))
 	expect(t, "the warning stays", shows("out of date")(), false)
 }
 
@@ -160,7 +160,7 @@ func TestWebUIInABrowserFollowsMembers(t *testing.T) {
 	other, url := c.Members[(leader+1)%3], c.Members[leader].URL()+"/ui?span=5m"
 	holds := func(what, expression string) {
 		t.Helper()
-		eventually(t, patience, what, func() bool { ui.open(url); return ui.eval(expression) == true })
+		eventually(t, what, func() bool { ui.open(url); return ui.eval(expression) == true })
 	}
 	shows := func(words string) {
 		t.Helper()
@@ -186,7 +186,7 @@ func TestWebUIInABrowserFollowsMembers(t *testing.T) {
 	before := ui.eval(colours)
 	// It has no name yet, and its ID sorts before the others' names.
 	client := newClient(t, c.Members[leader].URL())
-	eventually(t, patience, "the new member", func() bool {
+	eventually(t, "the new member", func() bool {
 		_, err := client.MemberAddAsLearner(deadline(t), []string{"http://" + must(members.Reserve()).Address()})
 		return err == nil
 	})
@@ -225,5 +225,5 @@ func TestWebUIInABrowserWithAClientCertificate(t *testing.T) {
 	contains(t, root.text(), "sesame")
 	root.open(url)
 	first := root.eval("document.querySelector('#verdict > small').innerText").(string)
-	eventually(t, patience, "a refresh", func() bool { return !strings.Contains(root.text(), first) })
+	eventually(t, "a refresh", func() bool { return !strings.Contains(root.text(), first) })
 }

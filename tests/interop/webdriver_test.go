@@ -97,7 +97,7 @@ func (b *browser) submit(text string) {
 	b.eval("window.isOld = true")
 	b.call("POST", b.find("css selector", "form input")+"/value", map[string]any{"text": text})
 	b.click("form button")
-	eventually(b.t, patience, "the next page", func() bool { return b.eval("!window.isOld && document.readyState == 'complete'") == true })
+	eventually(b.t, "the next page", func() bool { return b.eval("!window.isOld && document.readyState == 'complete'") == true })
 }
 
 // find returns the path of an element.

@@ -5,10 +5,11 @@
 
 use std::{
     fs,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::tool::run;
 
@@ -105,7 +106,8 @@ impl Disk {
 
     fn fsfreeze(&self, action: &str) -> Result<()> {
         // After a failed remount, the directory belongs to the host's file system.
-        run("mountpoint", &[utf8(&self.mount)])?;
+        let is_mounted = self.mount.metadata()?.dev() != self.image.metadata()?.dev();
+        ensure!(is_mounted, "{} is not mounted", self.mount.display());
         run("fsfreeze", &[action, utf8(&self.mount)]).map(drop)
     }
 

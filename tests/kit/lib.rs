@@ -4,6 +4,7 @@
 pub mod directory;
 pub mod disk;
 pub mod http;
+pub mod load;
 pub mod machine;
 pub mod members;
 pub mod peers;
@@ -11,7 +12,6 @@ pub mod port;
 pub mod results;
 pub mod rolling_restart;
 pub mod statistics;
-pub mod steady_load;
 pub mod tool;
 pub mod wait;
 

@@ -23,7 +23,7 @@ use tempfile::TempDir;
 use tonic::{
     body::Body,
     codegen::{Service, http},
-    transport::Channel,
+    transport::{Channel, Endpoint},
 };
 
 use self::process::Member;
@@ -418,11 +418,7 @@ impl Cluster {
 
     /// Requests `/health` over a gRPC channel, which has the cluster's TLS settings.
     async fn check_health(&self, i: usize) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let mut endpoint = Channel::from_shared(self.endpoint(i))?;
-        if let Some(tls) = &self.setup.tls {
-            endpoint = endpoint.tls_config(tls.clone())?;
-        }
-        let mut channel = endpoint.connect().await?;
+        let mut channel = self.grpc_endpoint(i)?.connect().await?;
         poll_fn(|context| channel.poll_ready(context)).await?;
         let status = channel.call(http::Request::get(HEALTH).body(Body::empty())?).await?.status();
         // Some tests move the page to another port, or allow it only for other hosts.
@@ -436,9 +432,14 @@ impl Cluster {
         client.expect("the endpoint is a URL")
     }
 
-    /// Opens a plaintext gRPC channel to one member.
+    /// Opens a gRPC channel to one member, with the cluster's TLS settings.
     pub async fn channel(&self, i: usize) -> Channel {
-        Channel::from_shared(self.endpoint(i)).unwrap().connect().await.unwrap()
+        self.grpc_endpoint(i).unwrap().connect().await.unwrap()
+    }
+
+    fn grpc_endpoint(&self, i: usize) -> Result<Endpoint, tonic::transport::Error> {
+        let endpoint = Endpoint::from_shared(self.endpoint(i))?;
+        self.setup.tls.clone().into_iter().try_fold(endpoint, Endpoint::tls_config)
     }
 
     /// Returns the connection options for this cluster, without user credentials.

@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
 use tonic::transport::Channel;
 
 use crate::{
+    load::{Load, LoadStats},
     members::Cluster,
-    steady_load::{Load, LoadStats},
 };
 
 const PERIOD: Duration = Duration::from_millis(2);
 
-/// Period of undisturbed load before and after each restart.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Undisturbed writes before and after each restart, which take about a second.
+const SETTLE_WRITES: usize = 375;
 
 /// Restarts each member in turn under load, so leadership moves at least once.
 ///
@@ -23,10 +22,10 @@ pub async fn roll(cluster: &mut Cluster) -> Result<LoadStats, String> {
     let connect = |url: String| Channel::from_shared(url).expect("a URL").connect_lazy();
     let load = Load::start(cluster.endpoints().into_iter().map(connect).collect(), PERIOD);
     for i in cluster.indices() {
-        sleep(SETTLE_TIME).await;
+        load.wait_writes(SETTLE_WRITES).await;
         cluster.stop(i).await;
         cluster.restart(&[i]).await?;
     }
-    sleep(SETTLE_TIME).await;
+    load.wait_writes(SETTLE_WRITES).await;
     Ok(load.finish().await)
 }

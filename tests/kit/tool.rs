@@ -35,8 +35,20 @@ pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<Str
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the commit under test: `$COMMIT` if set, otherwise `HEAD`.
+/// Returns the commit under test: `$COMMIT` if set, otherwise `HEAD` and the hash of the server's
+/// uncommitted changes. That keeps a suite from resuming with results from before a further edit.
 pub fn commit() -> String {
-    let hash = std::env::var("COMMIT").or_else(|_| run("git", &["rev-parse", "--short", "HEAD"]));
-    hash.map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
+    let describe = || -> Result<String> {
+        let head = run("git", &["rev-parse", "--short", "HEAD"])?;
+        let diff = ["diff", "HEAD", "--", ":/src", ":/proto", ":/Cargo.toml", ":/Cargo.lock"];
+        Ok(match run("git", &diff)?.as_str() {
+            "" => head.trim().to_owned(),
+            changes => {
+                let hash = run_with_input("git", &["hash-object", "--stdin"], changes)?;
+                format!("{} and changes {hash:.8}", head.trim())
+            }
+        })
+    };
+    let given = std::env::var("COMMIT").ok().filter(|commit| !commit.is_empty());
+    given.or_else(|| describe().ok()).unwrap_or_else(|| "unknown".to_owned())
 }

@@ -3,6 +3,7 @@
 #
 #   soak.sh SERVER RELEASED_SERVER [FLAG...]     the flags are those of `scenario`, such as -soak 20m
 #
+# JEPSEN names the fault test harness, which provides the disks.
 # The directory of a failed run is kept, with all logs and the disks' images.
 set -euo pipefail
 [ $# -ge 2 ] || { echo "usage: $0 SERVER RELEASED_SERVER [FLAG...]" >&2; exit 2; }
@@ -13,12 +14,10 @@ cd "$(dirname "$0")/.."
 binaries=$(kubernetes/build.sh)
 work=$(mktemp -d -t orrery-soak-XXXXXX)
 trap 'echo "the logs are in $work" >&2' EXIT
-# With a trap, a signal takes effect only after the disks are thawed.
-trap 'exit 130' HUP INT TERM
 go build -trimpath -o "$work/scenario" ./kubernetes/scenario
 # shellcheck disable=SC2016 # The inner shell expands it.
 flock --no-fork "${TMPDIR:-/tmp}/orrery-heavy.lock" unshare --net --mount \
-    sh -c 'ip link set lo up && exec "$@"' - members/thaw-after.sh "$work/orrery" \
+    sh -c 'ip link set lo up && exec "$@"' - \
     "$work/scenario" -binaries "$binaries" -home "$work" -upgrade-from "$released" \
     -soak 2h -nodes 50 -pods 200 -writers 3 "${@:3}" "orrery=$server"
 trap - EXIT

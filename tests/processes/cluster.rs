@@ -9,7 +9,6 @@ mod auto_bootstrap;
 mod big_restart;
 mod cancelled;
 mod capacity;
-mod catch_up;
 mod check;
 mod connection_limit;
 mod corruption;

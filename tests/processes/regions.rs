@@ -22,11 +22,10 @@ use base::proto::{
     },
 };
 use eligibility::wait_passive;
-use etcd_client::GetOptions;
 use members::{Cluster, Setup};
 use testkit::{
+    load::{LIGHT, Load},
     members,
-    steady_load::Writer,
     wait::{expect, until, until_blocking},
     with_token,
 };
@@ -130,13 +129,6 @@ async fn start_three() -> Cluster {
     cluster
 }
 
-async fn keys(cluster: &Cluster, i: usize) -> Vec<u64> {
-    let all = GetOptions::new().with_prefix().with_keys_only();
-    let resp = cluster.client(i).await.get("w", Some(all)).await.unwrap();
-    let number = |key: &str| key[1..].parse().unwrap();
-    resp.kvs().iter().map(|kv| number(kv.key_str().unwrap())).collect()
-}
-
 /// Runs a region change and returns the new policy. Retries transient errors, as an operator would:
 /// a transfer target with a slow disk may lose the election, and leave the cluster briefly without
 /// a leader.
@@ -161,16 +153,13 @@ async fn planned_failover_loses_no_writes() {
     let cluster = start_three().await;
     let mut japan = regions(&cluster, 2).await;
     for i in [1, 2] {
-        let writer = Writer::start(cluster.client(i).await, "w");
+        let load = Load::start(vec![cluster.channel(i).await], LIGHT);
         for to in [WEST, JAPAN, EAST] {
             let policy = fail_over(&mut japan, to).await;
             assert_eq!(policy.unwrap().locations[0].location_name, to);
             wait_leader_in(&mut japan, to).await;
         }
-        let stats = writer.stop().await;
-        println!("longest gap {:?}, failed {:?}", stats.longest_gap, stats.failed);
-        let stored = keys(&cluster, i).await;
-        assert!(stats.acknowledged.iter().all(|number| stored.contains(number)));
+        load.finish().await.assert_kept(cluster.channel(i).await).await;
     }
     let order = locations(&[WEST, JAPAN, EAST]);
     let set = RegionsSetPrioritiesRequest { locations: order, force: None };
@@ -182,7 +171,8 @@ async fn planned_failover_loses_no_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_region_fails_over_without_failback() {
     let mut cluster = start_three().await;
-    let writer = Writer::start(cluster.client(1).await, "w");
+    let load = Load::start(vec![cluster.channel(1).await], LIGHT);
+    load.wait_writes(1).await;
     cluster.kill(&[0]);
     let mut west = regions(&cluster, 1).await;
     let is_replaced = |status: &RegionsShowResponse| {
@@ -192,8 +182,7 @@ async fn lost_region_fails_over_without_failback() {
     };
     let after = wait_for(&mut west, "the write region is replaced", is_replaced).await;
     assert_eq!(priorities(after.account), "westeurope eastus japaneast");
-    let stats = writer.stop().await;
-    println!("longest gap {:?}, failed {:?}", stats.longest_gap, stats.failed);
+    let stats = load.finish().await;
     cluster.restart(&[0]).await.unwrap();
     let is_back = |status: &RegionsShowResponse| {
         status.members.iter().any(|m| m.region == EAST && m.connected && m.lag == 0)
@@ -201,8 +190,7 @@ async fn lost_region_fails_over_without_failback() {
     };
     let back = wait_for(&mut west, "eastus has caught up", is_back).await;
     assert_eq!(priorities(back.account), "westeurope eastus japaneast");
-    let stored = keys(&cluster, 0).await;
-    assert!(stats.acknowledged.iter().all(|number| stored.contains(number)));
+    stats.assert_kept(cluster.channel(0).await).await;
 }
 
 /// Runs a command that must fail. Returns its one-line error and exit status.

@@ -1,15 +1,23 @@
 //! The benchmarks: `make bench SUITE=name`, where `ROWS=a,b` selects scenarios.
 //!
-//! Most suites save their results in `benches/results`. `make docs` then updates the README, and
-//! the page of the suite's name in `docs/reference/benchmarks`, which lists its options.
+//! Each runs under `benches/report`, which prints its tables and saves them in `benches/results`.
+//! `make docs` then updates the README, and the page of the suite's name in
+//! `docs/reference/benchmarks`, which lists its options.
 
-use std::path::{self, PathBuf};
+mod derived;
+mod suites;
 
-use anyhow::Context;
+use std::{
+    path::{self, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, bail, ensure};
 use xshell::{Cmd, Shell, cmd};
 
+use self::suites::{PERFORMANCE, SUITES, Suite};
 use crate::{
-    checks::{etcd, kubernetes, peers, rust, shipped},
+    checks::{kubernetes, rust},
     rocksdb::{self, Compiler, SourceBuild},
     task::{Task, cache, flag, items, option, target, task, words},
     tools::{self, go},
@@ -19,59 +27,32 @@ pub(crate) const TASKS: &[Task] = &[
     task("bench", "compare performance with etcd (SHORT=1: 5 minutes), or run SUITE=...", bench),
     task("bench-smoke", "run every performance scenario briefly", |sh| {
         let trial = ["--length", "hours", "--size", "trial", "--rounds", "1"];
-        Ok(speed(sh)?.args(trial).args(words(sh, "ROWS")).run()?)
+        render(sh, suites::speed(sh)?.args(trial).args(words(sh, "ROWS")))
     }),
-    task("bench-regions", "the multi-region scenarios of the availability suite (QUICK=1)", |sh| {
-        Ok(regions(sh)?
-            .args(option(sh, "QUICK").map(|_| "--quick"))
-            .args(words(sh, "ROWS"))
-            .run()?)
-    }),
-    task("performance-tables", "regenerate the performance page from the results", |sh| {
-        let speed = speed_program(sh)?;
-        Ok(cmd!(sh, "{speed} --tables --ours - --other - --benchmark -").run()?)
-    }),
-    task("region-tables", "regenerate the availability page from the results", |sh| {
-        Ok(cargo_bench(sh, "regions")?.arg("--tables").run()?)
+    task("results", "print all saved figures of SUITE", |sh| {
+        let suite = option(sh, "SUITE").context("SUITE must name a suite")?;
+        Ok(report(sh)?.args(["show", &suite]).run()?)
     }),
     task("region-chart", "regenerate docs/region-lost.svg from a two-minute run", |sh| {
-        Ok(regions(sh)?.arg("--picture").run()?)
+        Ok(suites::regions(sh)?.arg("--picture").run()?)
     }),
+    task("backup-cost", "the scenario `cost` of the suite backup-restore", derived::backup_cost),
+    task("stability", "that scenario of the suite availability (root)", derived::stability),
 ];
 
-const SUITES: &[Task] = &[
-    task("performance", "throughput, latency, CPU time and memory", |sh| {
-        compare(sh, &["--length", "hours", "--targets"])
-    }),
-    task("availability", "failovers across regions", |sh| script(sh, "availability", &[])),
-    task("gray-failures", "degraded members", |sh| gray_failures(sh, "gray-failures")),
-    task("wan", "latency across regions", |sh| gray_failures(sh, "wan")),
-    task("backup-restore", "backups and restores", |sh| {
-        script(sh, "backup-restore", &[shipped(sh)?])
-    }),
-    task("migration", "migration from and to etcd", |sh| beside_etcd(sh, "migration")),
-    task("rate-limits", "the isolation of tenants", |sh| beside_etcd(sh, "rate-limits")),
-    task("security", "auditing and encryption", |sh| script(sh, "security", &[shipped(sh)?])),
-    task("kubernetes", "the load of Kubernetes", |sh| script(sh, "kubernetes", &[])),
+/// The suites that `benches/report` does not save.
+const OTHER_SUITES: &[Task] = &[
     task("fault-tests", "the matrix of faults", rust::matrix),
-    // These only print their results.
     task("builds", "this build against BASELINE, in paired clusters (ROUNDS=6)", |sh| {
         let baseline = option(sh, "BASELINE").context("BASELINE must name a binary")?;
         let baseline = path::absolute(baseline)?.display().to_string();
         let options = [flag(sh, "-workloads", "ROWS"), flag(sh, "-pairs", "ROUNDS")].concat();
         let options = options.iter().map(String::as_str);
-        kubernetes::load(
-            sh,
-            &Vec::from_iter(["builds", "-baseline", &baseline].into_iter().chain(options)),
-        )
+        let arguments = ["builds", "-baseline", &baseline].into_iter().chain(options);
+        render(sh, kubernetes::load(sh, &Vec::from_iter(arguments))?)
     }),
     task("micro", "apply, range reads and log appends", micro),
 ];
-
-/// Returns the commit under which results are saved.
-pub(crate) fn measured_commit(sh: &Shell) -> anyhow::Result<String> {
-    Ok(cmd!(sh, "benches/origin.sh commit").read()?)
-}
 
 /// Builds the program in `benches/speed`, and returns its path.
 pub(crate) fn speed_program(sh: &Shell) -> anyhow::Result<PathBuf> {
@@ -79,63 +60,62 @@ pub(crate) fn speed_program(sh: &Shell) -> anyhow::Result<PathBuf> {
     // It shares the cores with the servers, so all of its code must be optimized.
     let settings = ["opt-level=3", "codegen-units=1", "incremental=false"];
     let settings = settings.map(|setting| format!("--config=profile.dev.{setting}"));
-    cmd!(sh, "cargo build --quiet -p orrery-speed {settings...}").run()?;
+    cmd!(sh, "cargo build --quiet -p orrery-speed {settings...}").quiet().run()?;
     Ok(target(sh, "debug/speed"))
 }
 
+/// Builds the program in `benches/report`, and returns its command.
+pub(crate) fn report(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
+    tools::setup(sh)?;
+    cmd!(sh, "cargo build --quiet -p orrery-report -p orrery-workspace-hack").quiet().run()?;
+    Ok(sh.cmd(target(sh, "debug/report")).quiet())
+}
+
+/// Runs a program that prints its tables as JSON lines, and shows them.
+pub(crate) fn render(sh: &Shell, benchmark: Cmd) -> anyhow::Result<()> {
+    run_reported(report(sh)?.arg("run"), benchmark)
+}
+
+fn run_reported(report: Cmd, benchmark: Cmd) -> anyhow::Result<()> {
+    let benchmark = Command::from(benchmark);
+    let variables = benchmark.get_envs().filter_map(|(name, value)| Some((name, value?)));
+    let command = report.envs(variables).arg("--").arg(benchmark.get_program());
+    Ok(command.args(benchmark.get_args()).run()?)
+}
+
 fn bench(sh: &Shell) -> anyhow::Result<()> {
-    let Some(name) = option(sh, "SUITE") else {
-        let short = ["--length", "seconds", "--size", "brief"];
-        return compare(sh, if option(sh, "SHORT").is_some() { &short } else { &[] });
-    };
-    let suite = SUITES.iter().find(|suite| suite.name == name).with_context(|| {
-        let valid = SUITES.iter().map(|suite| format!("\n  {:<16} {}", suite.name, suite.about));
-        format!("unknown suite {name:?}; valid suites:{}", String::from_iter(valid))
-    })?;
+    let Some(name) = option(sh, "SUITE") else { return run_suite(sh, &PERFORMANCE, &[]) };
     go::install(sh)?;
+    if let Some(suite) = SUITES.iter().find(|suite| suite.name == name) {
+        return run_suite(sh, suite, &["--targets"]);
+    }
+    let Some(suite) = OTHER_SUITES.iter().find(|suite| suite.name == name) else {
+        let all = SUITES.iter().map(|suite| (suite.name, suite.about));
+        let all = all.chain(OTHER_SUITES.iter().map(|suite| (suite.name, suite.about)));
+        let valid = String::from_iter(all.map(|(name, about)| format!("\n  {name:<16} {about}")));
+        bail!("unknown suite {name:?}; valid suites:{valid}");
+    };
     (suite.run)(sh)
 }
 
-fn speed(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
-    let (server, peers) = (shipped(sh)?, go::peers(sh, Some("benchmark"))?);
-    let (speed, etcd) = (speed_program(sh)?, etcd(sh)?);
-    Ok(cmd!(sh, "{speed} --ours {server} --other {etcd} --benchmark {peers}/benchmark"))
-}
-
-/// Results are saved only if the run follows the documented method. `ARGS=--help` lists the flags.
-fn compare(sh: &Shell, flags: &[&str]) -> anyhow::Result<()> {
-    let mut command = speed(sh)?.args(flags);
-    if ["SHORT", "ETCD", "ARGS"].iter().all(|name| option(sh, name).is_none()) {
-        command = command.arg("--keep").arg(measured_commit(sh)?);
+/// Runs the scenarios in `ROWS`, or else those that have no result for this commit.
+fn run_suite(sh: &Shell, suite: &Suite, report_flags: &[&str]) -> anyhow::Result<()> {
+    let named = items(sh, "ROWS");
+    let resume = named.is_empty().then_some("--resume");
+    let scenarios = if named.is_empty() { (suite.scenarios)(sh)? } else { named };
+    let is_saved = suite.variations.iter().all(|name| option(sh, name).is_none());
+    let mut failed = Vec::new();
+    for scenario in &scenarios {
+        let mut report = report(sh)?.arg("run").args(report_flags);
+        if is_saved {
+            report = report.args(["--suite", suite.name, "--scenario", scenario]).args(resume);
+        }
+        if run_reported(report, (suite.command)(sh, scenario)?).is_err() {
+            failed.push(scenario.as_str());
+        }
     }
-    let options = [flag(sh, "--rounds", "ROUNDS"), words(sh, "ARGS"), words(sh, "ROWS")];
-    Ok(command.args(options.concat()).run()?)
-}
-
-fn script(sh: &Shell, name: &str, programs: &[PathBuf]) -> anyhow::Result<()> {
-    Ok(cmd!(sh, "benches/{name}.sh {programs...}").args(items(sh, "ROWS")).run()?)
-}
-
-fn beside_etcd(sh: &Shell, name: &str) -> anyhow::Result<()> {
-    script(sh, name, &[shipped(sh)?, peers(sh)?.join("etcd")])
-}
-
-fn gray_failures(sh: &Shell, page: &str) -> anyhow::Result<()> {
-    sh.set_var("PAGE", page);
-    if option(sh, "QUICK").is_some() {
-        return script(sh, "gray-failures", &[shipped(sh)?, "-".into()]);
-    }
-    beside_etcd(sh, "gray-failures")
-}
-
-fn cargo_bench<'a>(sh: &'a Shell, name: &str) -> anyhow::Result<Cmd<'a>> {
-    tools::setup(sh)?;
-    Ok(cmd!(sh, "cargo bench --profile dev --bench {name} --"))
-}
-
-fn regions(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
-    let bench = cargo_bench(sh, "regions")?.env("COMMIT", measured_commit(sh)?);
-    Ok(bench.env("ORRERY_BIN", shipped(sh)?).env("ETCD_BIN", peers(sh)?.join("etcd")))
+    ensure!(failed.is_empty(), "failed, or missed a target: {}", failed.join(", "));
+    Ok(())
 }
 
 /// These link RocksDB from source, never the prebuilt one.

@@ -20,6 +20,7 @@ use xshell::{Shell, cmd};
 
 pub(crate) use self::architecture::Architecture;
 use crate::{
+    checks::shipped,
     optimised::{self, Settings},
     rocksdb::Compiler,
     task::{Task, cache, option, option_or, target, task},
@@ -31,6 +32,9 @@ pub(crate) const OUT: &str = "deploy/out/release";
 
 pub(crate) const TASKS: &[Task] = &[
     task("deb", "the Debian package and its debug symbols, in deploy/out/", |sh| deb(sh).map(drop)),
+    task("image-layer", "the files of the container image, in deploy/out/layer.tar", |sh| {
+        image_layer(sh).map(drop)
+    }),
     task("release", "all files, in deploy/out/release/ (REGISTRY=HOST/PATH, ARCH=arm64)", |sh| {
         release(sh).map(drop)
     }),
@@ -46,6 +50,17 @@ pub(crate) const TASKS: &[Task] = &[
 pub(crate) fn deb(sh: &Shell) -> anyhow::Result<PathBuf> {
     let binary = optimised::with_symbols()?;
     package(sh, &Architecture::of_host(sh)?, &binary, Path::new("deploy/out"))
+}
+
+/// Builds the files of the image for `deploy/Dockerfile`, and returns the path of their archive.
+pub(crate) fn image_layer(sh: &Shell) -> anyhow::Result<PathBuf> {
+    let (arch, work) = (Architecture::of_host(sh)?, TempDir::with_prefix("orrery-layer-")?);
+    let (server, etcdctl) = (work.path().join("orrery"), work.path().join("etcdctl"));
+    sh.cmd("strip").args(["--strip-debug", "-o"]).arg(&server).arg(shipped(sh)?).run()?;
+    build_etcdctl(sh, &arch, &etcdctl)?;
+    let archive = PathBuf::from("deploy/out/layer.tar");
+    sh.write_file(&archive, image::layer(sh, &arch, &server, &etcdctl)?)?;
+    Ok(archive)
 }
 
 /// Builds a static etcdctl without symbols, from the version that `tests/go.mod` pins.

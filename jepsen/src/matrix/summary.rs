@@ -1,7 +1,7 @@
-//! Saved results of matrix cells, and their Markdown and HTML summaries.
+//! Saved results of matrix cells, and their summaries.
 
-mod markdown;
 mod page;
+mod tables;
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -14,8 +14,8 @@ use crate::{
     stats::{self, Counts, Operation, Quantiles, operations, seconds},
 };
 
-pub use markdown::{results_markdown, verdict_markdown};
 pub use page::index_html;
+pub use tables::{tables, verdict};
 
 /// Result of one run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -155,7 +155,9 @@ impl Cell {
 
     /// Reads all cells in `file`, sorted by name. A missing file yields no cells.
     pub fn read_all(file: &Path) -> anyhow::Result<Vec<Cell>> {
-        Ok(results::read(file)?.into_iter().map(|record| record.result).collect())
+        let mut records: Vec<Record<Cell>> = results::read(file)?;
+        records.sort_by(|a, b| a.scenario.cmp(&b.scenario));
+        Ok(records.into_iter().map(|record| record.result).collect())
     }
 
     /// Returns whether this is an etcd reference run.

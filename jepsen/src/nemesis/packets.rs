@@ -11,7 +11,7 @@ use crate::{
     world::{
         NetFaults, Side,
         cpu_load::CpuLoad,
-        packets::{Shaper, Shaping},
+        packets::{Link, Shaper, Shaping},
     },
 };
 
@@ -42,7 +42,7 @@ impl Injector {
             }
             Nemesis::Delay => {
                 let delay = Duration::from_millis(self.rng.random_range(20..300));
-                self.queue(Shaping { delay, jitter: delay / 10, dup_percent: 0 })?;
+                self.queue(Shaping { delay, jitter: delay / 10, ..Shaping::default() })?;
                 (all, format!("{delay:?} each way between members"))
             }
             Nemesis::Reorder => {
@@ -52,7 +52,7 @@ impl Injector {
             }
             Nemesis::Rough => {
                 let jitter = ROUGH_DELAY / 5;
-                self.queue(Shaping { delay: ROUGH_DELAY, jitter, dup_percent: 0 })?;
+                self.queue(Shaping { delay: ROUGH_DELAY, jitter, ..Shaping::default() })?;
                 let rules = NetFaults { queued: true, ..self.lossy(1) };
                 self.cluster.world.network.set(&rules)?;
                 self.cpu_load = Some(CpuLoad::start()?);
@@ -75,19 +75,22 @@ impl Injector {
         Ok((self.cluster.all(), format!("{percent} % of packets between members lost")))
     }
 
+    /// Returns both directions of all links between members.
+    fn links(&self) -> impl Iterator<Item = Link> {
+        let count = self.cluster.all().len();
+        let pairs = (0..count).flat_map(move |from| (0..count).map(move |to| (from, to)));
+        pairs.filter(|(from, to)| from != to)
+    }
+
     /// Returns rules that drop `percent` of peer packets.
     fn lossy(&self, percent: u32) -> NetFaults {
-        let all = self.cluster.all();
-        let pairs = all.iter().flat_map(|from| all.iter().map(move |to| (*from, *to)));
-        let links = pairs.filter(|(from, to)| from != to);
-        let lossy = links.map(|(from, to)| (Side::Member(from), Side::Member(to), percent));
+        let lossy = self.links().map(|(from, to)| (Side::Member(from), Side::Member(to), percent));
         NetFaults { lossy: lossy.collect(), ..NetFaults::default() }
     }
 
     fn queue(&mut self, shaping: Shaping) -> Result<()> {
-        let shaper = Shaper::start(self.rng.random())?;
-        shaper.configure(shaping);
-        self.shaper = Some(shaper);
+        let links = self.links().map(|link| (link, shaping)).collect();
+        self.shaper = Some(Shaper::start(self.rng.random(), links)?);
         self.cluster.world.network.set(&NetFaults { queued: true, ..NetFaults::default() })
     }
 

@@ -4,9 +4,14 @@
 //! Peer traffic is forwarded, whereas client traffic originates in the harness, so the two can be
 //! disrupted independently.
 
-use std::{collections::BTreeSet, fmt::Write, net::Ipv4Addr};
+use std::{
+    collections::BTreeSet,
+    fmt::Write,
+    net::Ipv4Addr,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::history::MemberIndex;
 use testkit::tool::{run, run_with_input};
@@ -34,16 +39,22 @@ pub struct NetFaults {
 /// NFQUEUE number used to delay packets.
 pub const QUEUE: u16 = 0;
 
+/// The directory of the files that name network namespaces.
+pub const NAMESPACES: &str = "/run/netns";
+
 /// Handle to the member namespaces and links, which live until the harness exits.
 #[derive(Debug)]
-pub struct Network(());
+pub struct Network {
+    is_queued: AtomicBool,
+}
 
 impl Network {
     /// Creates a namespace and a veth link per member, inside the harness's namespaces.
-    pub(super) fn create(members: usize) -> Result<Network> {
+    pub(super) fn create(members: usize, mtu: u32) -> Result<Network> {
+        ensure!(run("ip", &["-o", "address"])?.is_empty(), "the network namespace is not new");
         run("ip", &["link", "set", "lo", "up"])?;
-        std::fs::create_dir_all("/run/netns").context("/run/netns")?;
-        run("mount", &["-t", "tmpfs", "none", "/run/netns"])?;
+        std::fs::create_dir_all(NAMESPACES).context(NAMESPACES)?;
+        run("mount", &["-t", "tmpfs", "none", NAMESPACES])?;
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("ip_forward")?;
         for member in 0..members {
             let (ns, link) = (namespace(member), link(member));
@@ -53,10 +64,10 @@ impl Network {
                 &["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &ns],
             )?;
             run("ip", &["addr", "add", &format!("{}/30", gateway(member)), "dev", &link])?;
-            run("ip", &["link", "set", &link, "up"])?;
+            run("ip", &["link", "set", &link, "mtu", &mtu.to_string(), "up"])?;
             for args in [
                 format!("addr add {}/30 dev eth0", address(member)),
-                "link set eth0 up".to_owned(),
+                format!("link set eth0 mtu {mtu} up"),
                 "link set lo up".to_owned(),
                 format!("route add default via {}", gateway(member)),
             ] {
@@ -64,7 +75,7 @@ impl Network {
                 run("ip", &[&["-n", &ns], &args[..]].concat())?;
             }
         }
-        let network = Network(());
+        let network = Network { is_queued: AtomicBool::new(false) };
         network.set(&NetFaults::default())?;
         Ok(network)
     }
@@ -72,11 +83,11 @@ impl Network {
     /// Replaces all network faults at once.
     pub fn set(&self, faults: &NetFaults) -> Result<()> {
         run_with_input("nft", &["-f", "-"], &rules(faults))?;
-        run("iptables", &["-t", "mangle", "-F", "FORWARD"])?;
-        if faults.queued {
+        if self.is_queued.swap(faults.queued, Ordering::Relaxed) != faults.queued {
+            let change = if faults.queued { "-A" } else { "-D" };
             let queue = QUEUE.to_string();
-            let rule = ["-A", "FORWARD", "-j", "NFQUEUE", "--queue-num", &queue, "--queue-bypass"];
-            run("iptables", &[&["-t", "mangle"], &rule[..]].concat())?;
+            let rule = ["FORWARD", "-j", "NFQUEUE", "--queue-num", &queue, "--queue-bypass"];
+            run("iptables", &[&["-t", "mangle", change], &rule[..]].concat())?;
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Capabili
                 world.network.limit(0, None)
             })
         }),
-        cap("delay, reordering and duplication", Shaper::start(1).map(drop)),
+        cap("delay, reordering and duplication", Shaper::start(1, [].into()).map(drop)),
         cap("power loss", disk.cut_power().and_then(|()| disk.restore_power())),
         cap("full disks", disk.fill(1 << 20).and_then(|()| disk.unfill())),
         cap("slow disks", disk.throttle(20).and_then(|()| disk.throttle(0))),

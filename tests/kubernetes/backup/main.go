@@ -17,12 +17,13 @@ import (
 
 	"orrery.invalid/tests/kubernetes/plane"
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 // How long a state may take to come by itself.
 const patience = 3 * time.Minute
 
-var row = members.PrintRow
+var row = output.PrintFigure
 
 // scene is the programs, how much there is of everything, and the directory of one row.
 type scene struct {

@@ -5,7 +5,7 @@ import (
 	"maps"
 	"slices"
 
-	"orrery.invalid/tests/markdown"
+	"orrery.invalid/tests/output"
 	"orrery.invalid/tests/paired"
 )
 
@@ -13,8 +13,8 @@ import (
 const minThreadShare = 0.01
 
 // comparePairs returns the means of both builds, and the mean of the pairs' ratios with its standard error.
-func comparePairs(all []pair) *markdown.Table {
-	t := &markdown.Table{}
+func comparePairs(all []pair) *output.Table {
+	t := &output.Table{}
 	t.Row("", oursName, baselineName, "ratio", "standard error")
 	add := func(name string, quantity func(*outcome) float64) {
 		if cells := compareQuantity(all, quantity); cells != nil {

@@ -17,8 +17,8 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"orrery.invalid/tests/markdown"
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 // Connections that are opened at once.
@@ -355,7 +355,7 @@ func (o *open) idle(ctx context.Context, c *cluster, at int) error {
 
 func printHeld(all []*held) {
 	fmt.Print("\nBy member:\n\n")
-	t := &markdown.Table{}
+	t := &output.Table{}
 	t.Row("member", "round", "RSS before, MiB", "RSS, MiB", "anonymous RSS, MiB", "CPU s",
 		"leases p99 ms", "watch p99 ms")
 	for _, m := range all {
@@ -368,7 +368,7 @@ func printHeld(all []*held) {
 	}
 	t.Print(os.Stdout)
 	fmt.Print("\nMedian of members and rounds:\n\n")
-	t = &markdown.Table{}
+	t = &output.Table{}
 	t.Row("a member", "orrery", "etcd", "ratio")
 	of := func(m *held) string { return m.Server }
 	add := func(name string, quantity func(*held) float64) { compared(t, name, all, of, quantity) }

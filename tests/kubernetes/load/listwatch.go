@@ -13,7 +13,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"orrery.invalid/tests/markdown"
+	"orrery.invalid/tests/output"
 )
 
 const bigPrefix = "/registry/configmaps/"
@@ -268,7 +268,7 @@ func printListed(all []*listed) {
 			}
 		}
 		fmt.Println()
-		t := &markdown.Table{}
+		t := &output.Table{}
 		t.Row(kind, "orrery", "etcd", "ratio")
 		of := func(one *listed) string { return one.Server }
 		add := func(name string, quantity func(*listed) float64) {

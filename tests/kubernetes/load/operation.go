@@ -10,7 +10,7 @@ import (
 	"os"
 	"time"
 
-	"orrery.invalid/tests/markdown"
+	"orrery.invalid/tests/output"
 )
 
 // operation is the flags that the modes `large-store` and `replace-member` share.
@@ -90,7 +90,7 @@ func (o *operation) run(ctx context.Context, t *trial, load workload, task func(
 }
 
 // stopwatch lists the durations of a task's steps.
-type stopwatch struct{ markdown.Table }
+type stopwatch struct{ output.Table }
 
 // time runs one step, and adds its name to an error.
 func (s *stopwatch) time(name string, step func() error) error {

@@ -8,8 +8,8 @@ import (
 	"os"
 	"slices"
 
-	"orrery.invalid/tests/markdown"
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 // results is a file that takes figures, one a line; it may be none.
@@ -42,7 +42,7 @@ func (r *results) close() {
 }
 
 // compared is a row: the server's and etcd's median of a quantity over rounds, and their ratio.
-func compared[T any](t *markdown.Table, name string, all []T, of func(T) string, quantity func(T) float64) {
+func compared[T any](t *output.Table, name string, all []T, of func(T) string, quantity func(T) float64) {
 	middle := func(name string) (float64, bool) {
 		var values []float64
 		for _, one := range all {
@@ -109,7 +109,7 @@ func printOutcomes(all []*outcome, sizes []int) {
 }
 
 func printVerbs(all []*outcome) {
-	t := &markdown.Table{}
+	t := &output.Table{}
 	t.Row("verb", "requests", "failed", "p50", "p99", "max", "etcd: failed", "p50", "p99", "max",
 		"p99 ratio")
 	add := func(name string, of func(*outcome) summary) {
@@ -152,7 +152,7 @@ func medians(all []*outcome, server string, of func(*outcome) summary) summary {
 }
 
 func printUse(all []*outcome) {
-	t := &markdown.Table{}
+	t := &output.Table{}
 	t.Row("all verbs", "orrery", "etcd", "ratio")
 	add := func(name string, quantity func(*outcome) float64) {
 		compared(t, name, all, serverOf, quantity)
@@ -173,7 +173,7 @@ func printUse(all []*outcome) {
 
 func printSearch(servers []server, searches map[string]*search, p *plan, complete bool) {
 	fmt.Printf("\nMost nodes with a p99 of lease updates below %v, in %v:\n\n", p.target, p.searchWindow)
-	t := &markdown.Table{}
+	t := &output.Table{}
 	t.Row("", "passed", "failed")
 	for _, of := range servers {
 		s := searches[of.name]

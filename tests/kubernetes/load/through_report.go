@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"orrery.invalid/tests/markdown"
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 // Rows of several kinds.
@@ -78,7 +78,7 @@ func printPassages(all []*passage) error {
 }
 
 func printCalls(all []*passage, of func(*passage) map[string]call) {
-	t := &markdown.Table{}
+	t := &output.Table{}
 	t.Row("", "calls", "mean", "p50", "p99", "etcd: calls", "mean", "p50", "p99", "ratio of means", "of p99")
 	names := map[string]bool{}
 	for _, p := range all {
@@ -120,7 +120,7 @@ func printCalls(all []*passage, of func(*passage) map[string]call) {
 func passageOf(p *passage) string { return p.Server }
 
 func printOwn(all []*passage) {
-	t := &markdown.Table{}
+	t := &output.Table{}
 	t.Row("", "orrery", "etcd", "ratio")
 	for _, name := range []string{ownLeases, ownCreates, ownDeletes, ownRuns} {
 		for _, one := range []struct {
@@ -139,7 +139,7 @@ func printOwn(all []*passage) {
 }
 
 func printTotals(all []*passage) {
-	t := &markdown.Table{}
+	t := &output.Table{}
 	t.Row("all", "orrery", "etcd", "ratio")
 	add := func(name string, quantity func(*passage) float64) {
 		compared(t, name, all, passageOf, quantity)

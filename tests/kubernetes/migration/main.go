@@ -15,7 +15,7 @@ import (
 	"syscall"
 
 	"orrery.invalid/tests/kubernetes/plane"
-	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
 // options are the programs, and how much there is of everything.
@@ -85,4 +85,4 @@ func inNewSides(ctx context.Context, o options, name string, measure func(contex
 	return measure(ctx, s)
 }
 
-var row = members.PrintRow
+var row = output.PrintFigure

@@ -21,9 +21,10 @@ import (
 
 	"orrery.invalid/tests/kubernetes/plane"
 	"orrery.invalid/tests/members"
+	"orrery.invalid/tests/output"
 )
 
-var row = members.PrintRow
+var row = output.PrintFigure
 
 // options are the programs, and for how long each figure is measured.
 type options struct {

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"orrery.invalid/tests/markdown"
+	"orrery.invalid/tests/output"
 )
 
 // report prints the soak test's results as Markdown.
@@ -35,8 +35,8 @@ func (s *soak) report(to io.Writer) {
 	}
 }
 
-func resourceTable(samples []resources) *markdown.Table {
-	t := &markdown.Table{}
+func resourceTable(samples []resources) *output.Table {
+	t := &output.Table{}
 	t.Row("member without restarts", "median: 1st quarter", "2nd", "3rd", "4th", "peak")
 	for resource, name := range resourceNames {
 		trend := trendOf(samples, resource)
@@ -49,12 +49,12 @@ func resourceTable(samples []resources) *markdown.Table {
 	return t
 }
 
-func faultTable(outcomes []faultOutcome) *markdown.Table {
+func faultTable(outcomes []faultOutcome) *output.Table {
 	byName := map[string][]faultOutcome{}
 	for _, one := range outcomes {
 		byName[one.name] = append(byName[one.name], one)
 	}
-	t := &markdown.Table{}
+	t := &output.Table{}
 	t.Row("fault", "times", "probes", "failed", "longest write gap", "longest time until healthy", "controller restarts")
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
 		var probes, failed, restarts int

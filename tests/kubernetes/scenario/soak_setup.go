@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// Each disk is sparse. The backup has up to four objects per second.
-	soakDiskBytes, soakDiskFiles = 16 << 30, 200_000
+	// Each disk is sparse, and has room for a million files. The backup has up to four objects per second.
+	soakDiskMiB = 16 << 10
 	// The common name in the API servers' certificate.
 	apiServerUser = "kube-apiserver-etcd-client"
 	// The API servers' budget, in request units per second: more than their average use, and less than their peaks.
@@ -42,18 +42,16 @@ func createSoakFiles(home string) (*soakFiles, error) {
 	if err := errors.Join(os.MkdirAll(home, 0o700), writeKey(f.masterKey), writeKey(f.backupKey), writeKey(f.joinToken)); err != nil {
 		return nil, err
 	}
+	injector, err := members.StartInjector()
+	if err != nil {
+		return nil, err
+	}
 	names := []string{"backup"}
 	for member := range memberCount {
 		names = append(names, fmt.Sprint("data-m", member), fmt.Sprint("audit-m", member))
 	}
 	for _, name := range names {
-		// members/thaw-after.sh thaws the directories with this prefix.
-		dir := filepath.Join(home, "disk-"+name)
-		if err := os.Mkdir(dir, 0o700); err != nil {
-			f.unmount()
-			return nil, err
-		}
-		disk, err := members.MountDisk(dir, soakDiskBytes, soakDiskFiles)
+		disk, err := injector.MountDisk(filepath.Join(home, "disk-"+name), soakDiskMiB)
 		if err != nil {
 			f.unmount()
 			return nil, err

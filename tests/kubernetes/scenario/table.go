@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"orrery.invalid/tests/markdown"
+	"orrery.invalid/tests/output"
 )
 
 // table has a row for each thing that was seen and a column for each server.
@@ -45,7 +45,7 @@ func (t *table) place(row string) {
 }
 
 func (t *table) String() string {
-	var all markdown.Table
+	var all output.Table
 	all.Row(append([]string{""}, t.columns...)...)
 	for _, row := range t.rows {
 		cells := []string{row}

@@ -170,7 +170,11 @@ async fn rejects_duplicate_member_process() {
     let duplicate = cluster.prepare_duplicate(i);
     copy(cluster.data_dir(i), cluster.data_dir(duplicate)).unwrap();
     cluster.restart(&[i]).await.unwrap();
-    sleep(Duration::from_secs(1)).await;
+    // Both peers must know the original process before the duplicate reaches them.
+    for peer in [leader, (leader + 2) % 3] {
+        let id = cluster.client(peer).await.status().await.unwrap().header().unwrap().member_id();
+        cluster.wait_process_log(i, &format!(r#""remote-peer-id":"{id:x}""#)).await;
+    }
 
     cluster.spawn(duplicate);
     assert!(!cluster.wait_exit(duplicate).await.success());

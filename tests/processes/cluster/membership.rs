@@ -1,16 +1,12 @@
 //! Tests of membership changes under load, members that lost their data, and leadership transfer.
 
-use std::{
-    future::Future,
-    process::ExitStatus,
-    time::{Duration, Instant},
-};
+use std::{future::Future, process::ExitStatus, time::Instant};
 
 use etcd_client::{Error, Member, MemberAddOptions};
-use tokio::time::sleep;
 
 use crate::cluster::{check, traffic::Traffic};
 use testkit::{
+    load::{LIGHT, Load},
     machine,
     members::{Cluster, Setup, client},
     wait::{expect, until},
@@ -88,7 +84,7 @@ async fn remove(cluster: &mut Cluster, i: usize, via: usize) -> ExitStatus {
 /// Waits for [`MANY_WRITES`] in batches, so that the timeout bounds stalls rather than throughput.
 async fn outgrow_log(traffic: &Traffic) {
     for _ in 0..MANY_WRITES / SOME_WRITES {
-        traffic.wait_writes(SOME_WRITES).await.unwrap();
+        traffic.wait_writes(SOME_WRITES).await;
     }
 }
 
@@ -151,11 +147,11 @@ async fn grows_and_shrinks_without_failed_requests() {
     let mut cluster = Cluster::start(3).await;
     let mut traffic = Traffic::start(cluster.endpoints());
     for _ in 0..2 {
-        traffic.wait_writes(SOME_WRITES).await.unwrap();
+        traffic.wait_writes(SOME_WRITES).await;
         let i = grow(&mut cluster, 0).await;
         traffic.extend(cluster.endpoint(i));
     }
-    traffic.wait_writes(SOME_WRITES).await.unwrap();
+    traffic.wait_writes(SOME_WRITES).await;
     for leader in [true, false] {
         let first = cluster.leader().await;
         let members = cluster.indices();
@@ -163,7 +159,7 @@ async fn grows_and_shrinks_without_failed_requests() {
         let (victim, via) = if leader { (first, other) } else { (other, first) };
         let start = Instant::now();
         assert!(remove(&mut cluster, victim, via).await.success());
-        traffic.wait_writes(SOME_WRITES).await.unwrap();
+        traffic.wait_writes(SOME_WRITES).await;
         machine::announce(&format!(
             "removed {}: {SOME_WRITES} more writes after {:?}",
             if leader { "the leader" } else { "a follower" },
@@ -227,7 +223,7 @@ async fn self_removal_gets_response() {
 async fn logs_peer_connections_and_stops_without_errors() {
     let mut cluster = Cluster::start(3).await;
     let traffic = Traffic::start(cluster.endpoints());
-    traffic.wait_writes(SOME_WRITES).await.unwrap();
+    traffic.wait_writes(SOME_WRITES).await;
     for i in 0..3 {
         cluster.stop(i).await;
         let log = cluster.log(i);
@@ -263,7 +259,7 @@ async fn wiped_member_is_rejected_and_rejoins_with_new_id() {
     let i = grow(&mut cluster, leader).await;
     machine::announce(&format!("joined by a snapshot under load in {:?}", start.elapsed()));
     traffic.extend(cluster.endpoint(i));
-    traffic.wait_writes(SOME_WRITES).await.unwrap();
+    traffic.wait_writes(SOME_WRITES).await;
     let record = traffic.finish().await;
     check::assert_none(&check::violations(&cluster, &record).await);
 }
@@ -327,39 +323,26 @@ async fn move_leader_transfers_leadership() {
     client.put("key", "value", None).await.unwrap();
 }
 
-/// Measures the longest gap between sequential writes through a follower.
 #[tokio::test]
 async fn leader_transfers_leadership_on_shutdown() {
     let _lock = machine::exclusive();
     let mut cluster = Cluster::start(3).await;
-    let mut gaps = Vec::new();
     let mut transfers = [0; 3];
     for _ in 0..machine::fault_rounds() {
-        let leader = cluster.leader().await;
-        let mut client = cluster.client((leader + 1) % 3).await;
-        let writer = tokio::spawn(async move {
-            let (start, mut last, mut gap) = (Instant::now(), Instant::now(), Duration::ZERO);
-            while start.elapsed() < Duration::from_secs(4) {
-                if client.put("key", "value", None).await.is_ok() {
-                    gap = gap.max(last.elapsed());
-                    last = Instant::now();
-                }
-            }
-            gap
-        });
-        sleep(Duration::from_secs(1)).await;
-        if cluster.leader().await != leader {
-            writer.abort();
-            continue; // leadership already moved under load
+        let follower = (cluster.leader().await + 1) % 3;
+        let load = Load::start(vec![cluster.channel(follower).await], LIGHT);
+        load.wait_writes(20).await;
+        let leader = (follower + 2) % 3;
+        // On a busy machine, leadership may have moved.
+        if cluster.leader().await == leader {
+            cluster.stop(leader).await;
+            load.wait_writes(20).await;
+            transfers[leader] += 1;
+            let logged = cluster.log(leader).matches("transferred leadership").count();
+            assert_eq!(logged, transfers[leader]);
+            cluster.restart(&[leader]).await.unwrap();
         }
-        cluster.stop(leader).await;
-        gaps.push(writer.await.unwrap());
-        transfers[leader] += 1;
-        let logged = cluster.log(leader).matches("transferred leadership").count();
-        assert_eq!(logged, transfers[leader]);
-        cluster.restart(&[leader]).await.unwrap();
+        load.finish().await.assert_kept(cluster.channel(follower).await).await;
     }
-    assert!(!gaps.is_empty(), "leadership was never stable for 1 s");
-    gaps.sort_unstable();
-    machine::announce(&format!("longest gaps in writes when the leader is stopped: {gaps:?}"));
+    assert_ne!(transfers, [0; 3], "leadership was never stable");
 }

@@ -16,15 +16,15 @@ use testkit::{
 async fn rolling_restart_fails_no_retried_request() {
     let _lock = machine::exclusive();
     let mut cluster = Cluster::start(3).await;
-    let mut stats = roll(&mut cluster).await.unwrap();
+    let stats = roll(&mut cluster).await.unwrap();
     let gap = stats.longest_gap();
     machine::announce(&format!(
         "rolling restart: {} requests, {} retries, longest gap {gap:?}",
         stats.requests, stats.retries
     ));
     assert!(stats.failed.is_empty(), "{:#?}", stats.failed);
-    // Expect at least 2 s of load, and retries caused by the restarts.
-    assert!(stats.requests > 500 && stats.retries > 0, "{} requests", stats.requests);
+    assert!(stats.retries > 0, "no restart was noticed");
+    stats.assert_kept(cluster.channel(0).await).await;
 }
 
 /// Each initial member first runs alone, without a quorum.

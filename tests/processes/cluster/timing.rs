@@ -1,11 +1,9 @@
 //! Tests of changing the election timing of a running cluster under load.
 
-use etcd_client::GetOptions;
-
 use testkit::{
     http,
+    load::{LIGHT, Load},
     members::{Cluster, Setup},
-    steady_load::Writer,
     wait::{expect, until},
 };
 
@@ -37,10 +35,7 @@ async fn timing_change_fails_no_request() {
     setup.flags = vec!["--timing=regional".to_owned()];
     let mut cluster = setup.start().await;
     wait_for_timeouts(&cluster, [1.0; 3]).await;
-    let mut writers = Vec::new();
-    for i in [0, 1] {
-        writers.push(Writer::start(cluster.client(i).await, &format!("{i}/")));
-    }
+    let load = Load::start(vec![cluster.channel(0).await, cluster.channel(1).await], LIGHT);
     // The longest timeout that any member requests wins, both when it rises and when it falls.
     for (timing, election) in [("global", 2.5), ("regional", 1.0)] {
         cluster.set_flags(&[&format!("--timing={timing}")]);
@@ -51,17 +46,9 @@ async fn timing_change_fails_no_request() {
     for i in [0, 1] {
         assert!(metric(&cluster, i, CHANGES).await >= 2.0);
     }
-    let all = GetOptions::new().with_prefix().with_keys_only();
-    for (i, writer) in writers.into_iter().enumerate() {
-        let stats = writer.stop().await;
-        let count = stats.acknowledged.len();
-        println!("{count} writes at m{i}, longest gap {:?}", stats.longest_gap);
-        assert_eq!(stats.failed, [""; 0]);
-        let resp = cluster.client(2).await.get(format!("{i}/"), Some(all.clone())).await.unwrap();
-        let keys = resp.kvs().iter().map(|kv| kv.key_str().unwrap().to_owned());
-        let expected = stats.acknowledged.iter().map(|number| format!("{i}/{number:08}"));
-        assert!(keys.eq(expected), "lost or spurious keys");
-    }
+    let stats = load.finish().await;
+    assert_eq!(stats.errors, [""; 0]);
+    stats.assert_kept(cluster.channel(2).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicI64, AtomicU64, Ordering::SeqCst},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use etcd_client::{Client, EventType, WatchOptions};
@@ -15,7 +15,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use testkit::{members::client, wait::DEADLINE};
+use testkit::{
+    members::client,
+    wait::{DEADLINE, expect, until},
+};
 
 /// Prefix of all keys in the workload.
 pub(crate) const PREFIX: &str = "writes/";
@@ -111,16 +114,11 @@ impl Traffic {
     }
 
     /// Waits until `count` more writes are acknowledged.
-    pub(crate) async fn wait_writes(&self, count: u64) -> Result<(), String> {
-        let target = self.progress.acknowledged.load(SeqCst) + count;
-        let start = Instant::now();
-        while self.progress.acknowledged.load(SeqCst) < target {
-            if start.elapsed() > DEADLINE {
-                return Err(format!("fewer than {count} writes in {DEADLINE:?}"));
-            }
-            sleep(Duration::from_millis(5)).await;
-        }
-        Ok(())
+    pub(crate) async fn wait_writes(&self, count: u64) {
+        let acknowledged = || self.progress.acknowledged.load(SeqCst);
+        let target = acknowledged() + count;
+        let is_reached = async || expect(acknowledged() >= target, acknowledged());
+        until(&format!("{target} acknowledged writes"), is_reached).await;
     }
 
     /// Stops the writers and waits for the watchers to catch up.
@@ -252,10 +250,10 @@ pub(crate) async fn watch_all(
     let mut seen: Vec<Change> = Vec::new();
     for attempt in 0.. {
         let endpoint = &endpoints[attempt % endpoints.len()];
-        let until = last.clone();
+        let end = last.clone();
         tokio::select! {
             // The stream closed; try the next member.
-            () = watch_once(endpoint, &mut seen, &until) => {}
+            () = watch_once(endpoint, &mut seen, &end) => {}
             // The final revision was just set, and may already have been seen.
             _ = last.changed() => {}
         }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::listed::Listed;
-use testkit::steady_load::Writer;
+use testkit::load::{LIGHT, Load};
 
 const NOT_WANTED: &str = "removed from the cluster: this member is not wanted";
 
@@ -19,7 +19,7 @@ async fn shrinks_to_one_follower_and_grows_again_under_writes() {
     listed.cluster.restart(&[0, 1, 2]).await.unwrap();
     let leader = listed.cluster.leader().await;
     let (kept, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let writer = Writer::start(listed.cluster.client(kept).await, "k");
+    let load = Load::start(vec![listed.cluster.channel(kept).await], LIGHT);
     for _ in 0..2 {
         let output = listed.succeeds(&format!("members set m{kept}")).await;
         assert!(output.contains(&format!(
@@ -38,10 +38,7 @@ async fn shrinks_to_one_follower_and_grows_again_under_writes() {
         listed.succeeds("members set m0,m1,m2").await;
         listed.wait_voters(&[0, 1, 2]).await;
     }
-    let stats = writer.stop().await;
-    assert!(!stats.acknowledged.is_empty());
-    let keys = listed.keys(leader, "k").await.1;
-    assert!(stats.acknowledged.iter().all(|i| keys.binary_search(&format!("k{i:08}")).is_ok()));
+    load.finish().await.assert_kept(listed.cluster.channel(leader).await).await;
     let entries = fs::read_dir(listed.cluster.data_dir(leader)).unwrap().flatten();
     let copies =
         entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("removed-"));

@@ -7,19 +7,15 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
     process::{Command, Stdio},
-    time::{Duration, Instant},
 };
 
 use tempfile::TempDir;
 
 use super::{invalid_input::run_failing, orrery};
-use testkit::{machine::skip, peers};
+use testkit::{machine::skip, peers, wait::DEADLINE};
 
 const FLAGS: &str = include_str!("../../golden/flags.txt");
 const ERRORS: &str = include_str!("../../golden/refusals.txt");
-
-/// Time within which etcd exits on invalid flags.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Parses `--help` output into flag names and their printed defaults.
 fn parse_help(help: &str) -> BTreeMap<String, String> {
@@ -134,21 +130,11 @@ fn golden_files_match_etcd() {
 fn etcd_error(etcd: &Path, arguments: &str) -> (String, String) {
     let dir = TempDir::new().unwrap();
     let log = std::fs::File::create(dir.path().join("stderr")).unwrap();
-    let mut command = Command::new(etcd);
-    command.current_dir(dir.path()).args(arguments.split(' ')).stderr(log);
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
-    let start = Instant::now();
-    let status = loop {
-        if let Some(status) = child.try_wait().unwrap() {
-            break status;
-        }
-        if start.elapsed() > EXIT_TIMEOUT {
-            child.kill().unwrap();
-            child.wait().unwrap();
-            panic!("etcd accepted {arguments}");
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    };
+    // An etcd that accepts the arguments would never exit.
+    let mut command = Command::new("timeout");
+    command.arg(DEADLINE.as_secs().to_string()).arg(etcd).args(arguments.split(' '));
+    command.current_dir(dir.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+    let status = command.status().unwrap();
     let code = status.code().unwrap().to_string();
     let stderr = std::fs::read_to_string(dir.path().join("stderr")).unwrap();
     let msg = error_message(&code, &stderr).unwrap_or_else(|| panic!("{arguments}: {stderr}"));

@@ -10,15 +10,17 @@ use base::proto::{
     },
     region::RegionsShowRequest,
 };
+use etcd_client::GetOptions;
 use futures::{StreamExt, stream};
 use tempfile::TempDir;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::regions::{
-    EAST, JAPAN, WEST, Writer, eligibility::pin_leader, enable_auth, keys, priorities, regions,
-    run_err, setup, start_three, tool, tool_at, wait_for, wait_leader_in, wait_published,
+    EAST, JAPAN, WEST, eligibility::pin_leader, enable_auth, priorities, regions, run_err, setup,
+    start_three, tool, tool_at, wait_for, wait_leader_in, wait_published,
 };
 use testkit::{
+    load::{LIGHT, Load},
     members::Cluster,
     wait::{expect, until, until_blocking},
 };
@@ -75,11 +77,18 @@ async fn wait_leaderless(cluster: &Cluster, i: usize) {
     wait_for(&mut regions, "there is no leader", |status| status.leader == 0).await;
 }
 
+/// Returns the keys that a [`Load`] has written.
+async fn keys(cluster: &Cluster, i: usize) -> Vec<String> {
+    let all = GetOptions::new().with_prefix().with_keys_only();
+    let response = cluster.client(i).await.get("load/", Some(all)).await.unwrap();
+    response.kvs().iter().map(|kv| kv.key_str().unwrap().to_owned()).collect()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
     let mut cluster = start_three().await;
     let (_, old_cluster) = put(&cluster, 2).await;
-    let writer = Writer::start(cluster.client(0).await, "w");
+    let load = Load::start(vec![cluster.channel(0).await], LIGHT);
     until("100 keys", async || expect(keys(&cluster, 2).await.len() >= 100, "fewer")).await;
     let before = keys(&cluster, 2).await;
     let token = read(&cluster, 2, None).await.unwrap();
@@ -87,7 +96,7 @@ async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
     // Simulates a client that saw later revisions on a lost member.
     let ahead = seen + 100_000;
     cluster.kill(&[0, 1]);
-    writer.stop().await;
+    drop(load);
     wait_leaderless(&cluster, 2).await;
     let mut old_watch = watch(&cluster, 2, ahead).await;
 
@@ -103,7 +112,7 @@ async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
     assert!(revision > seen + REV_BUMP && revision < seen + REV_BUMP + 100_000, "{revision}");
     assert_ne!(new_cluster, old_cluster);
     let stored = keys(&cluster, 2).await;
-    assert!(before.iter().all(|number| stored.contains(number)));
+    assert!(before.iter().all(|key| stored.contains(key)));
     let mut japan = regions(&cluster, 2).await;
     let now = wait_leader_in(&mut japan, JAPAN).await;
     assert_eq!(priorities(now.account), "japaneast eastus westeurope");
@@ -166,7 +175,7 @@ fn check_live_member_blocks_recovery(cluster: &Cluster) {
 }
 
 /// Evicted members can neither restart with their data nor bootstrap the old cluster again.
-async fn check_evicted(cluster: &mut Cluster, stored: &[u64]) {
+async fn check_evicted(cluster: &mut Cluster, stored: &[String]) {
     for i in [0, 1] {
         cluster.spawn(i);
     }
@@ -185,7 +194,7 @@ async fn check_evicted(cluster: &mut Cluster, stored: &[u64]) {
     assert_eq!(keys(cluster, 2).await, stored);
 }
 
-async fn rejoin(cluster: &mut Cluster, stored: &[u64]) {
+async fn rejoin(cluster: &mut Cluster, stored: &[String]) {
     let mut survivor = cluster.client(2).await;
     for (joined, i) in [(1, 0), (2, 1)] {
         cluster.wipe(i);

@@ -1,95 +1,37 @@
 //! Tests of growing and shrinking a running cluster under load.
 
-use std::{
-    process::Stdio,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
-    time::{Duration, Instant},
-};
+use std::process::Stdio;
 
-use etcd_client::{Certificate, Client, ConnectOptions, GetOptions, Identity, TlsOptions};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use tokio::{runtime::Runtime, task::JoinHandle};
+use tokio::runtime::Runtime;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
 use super::{Cluster, command, is_running, orrery, text};
-use testkit::wait::{DEADLINE, until_blocking};
-
-/// Timeout for one attempt.
-const RPC_TIMEOUT: Duration = Duration::from_secs(5);
+use testkit::{
+    load::{LIGHT, Load},
+    wait::until_blocking,
+};
 
 impl Cluster {
-    /// Connects to one member.
-    async fn client(&self, url: String) -> Option<Client> {
+    /// Returns a channel to each current member.
+    fn channels(&self) -> Vec<Channel> {
         let read = |name: &str| std::fs::read(self.path(name)).unwrap();
-        let identity = Identity::from_pem(read("etcdclient.crt"), read("etcdclient.key"));
-        let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(read("ca.crt")));
-        let options = ConnectOptions::new().with_tls(tls.identity(identity));
-        let connecting = Client::connect([url], Some(options.with_connect_timeout(RPC_TIMEOUT)));
-        tokio::time::timeout(RPC_TIMEOUT, connecting).await.ok()?.ok()
-    }
-
-    /// Returns the client URLs of the current members.
-    fn urls(&self) -> Vec<String> {
+        let tls = ClientTlsConfig::new()
+            .ca_certificate(Certificate::from_pem(read("ca.crt")))
+            .identity(Identity::from_pem(read("etcdclient.crt"), read("etcdclient.key")));
         let endpoints = self.json("endpoints.json");
         let members = endpoints["members"].as_array().unwrap().iter();
-        members.map(|member| member["client"].as_str().unwrap().to_owned()).collect()
+        let urls = members.map(|member| member["client"].as_str().unwrap().to_owned());
+        let endpoints = urls.map(|url| Channel::from_shared(url).unwrap());
+        endpoints.map(|it| it.tls_config(tls.clone()).unwrap().connect_lazy()).collect()
     }
 
     fn names(&self) -> Vec<String> {
         self.processes().into_keys().filter(|name| name != "wan").collect()
     }
-}
-
-/// Writes keys sequentially, retrying each on other members until it succeeds.
-struct Writer {
-    stop: Arc<AtomicBool>,
-    written: Arc<AtomicU64>,
-    task: JoinHandle<Duration>,
-}
-
-impl Writer {
-    fn start(cluster: &Arc<Cluster>, runtime: &Runtime) -> Writer {
-        let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let task = runtime.spawn(write(cluster.clone(), stop.clone(), written.clone()));
-        Writer { stop, written, task }
-    }
-
-    /// Stops writing. Returns the number of keys and the highest latency.
-    fn finish(self, runtime: &Runtime) -> (u64, Duration) {
-        self.stop.store(true, Relaxed);
-        let slowest = runtime.block_on(self.task).unwrap();
-        (self.written.load(Relaxed), slowest)
-    }
-}
-
-async fn write(cluster: Arc<Cluster>, stop: Arc<AtomicBool>, written: Arc<AtomicU64>) -> Duration {
-    let (mut client, mut next, mut slowest) = (None, 0, Duration::ZERO);
-    while !stop.load(Relaxed) {
-        let (key, start) = (format!("load/{}", written.load(Relaxed)), Instant::now());
-        loop {
-            if client.is_none() {
-                let urls = cluster.urls();
-                client = cluster.client(urls[next % urls.len()].clone()).await;
-                next += 1;
-            }
-            if let Some(connected) = &mut client {
-                let put = tokio::time::timeout(RPC_TIMEOUT, connected.put(key.as_str(), "v", None));
-                if matches!(put.await, Ok(Ok(_))) {
-                    break;
-                }
-                client = None;
-            }
-            assert!(start.elapsed() < DEADLINE, "{key} was not written");
-        }
-        written.fetch_add(1, Relaxed);
-        slowest = slowest.max(start.elapsed());
-    }
-    slowest
 }
 
 const THREE: &str = "eastus,eastus2,centralus";
@@ -98,9 +40,9 @@ const THREE: &str = "eastus,eastus2,centralus";
 #[test]
 fn grows_to_five_and_shrinks_under_load() {
     let runtime = Runtime::new().unwrap();
-    let cluster = Arc::new(Cluster::up(&["--regions", THREE]));
+    let cluster = Cluster::up(&["--regions", THREE]);
     let before = cluster.processes();
-    let writer = Writer::start(&cluster, &runtime);
+    let load = runtime.block_on(async { Load::start(cluster.channels(), LIGHT * 5) });
 
     let five = ["up", "--regions", "eastus,eastus2,centralus,westus2,northeurope"];
     let mut killed = command(cluster.dir.path(), &five).stderr(Stdio::null()).spawn().unwrap();
@@ -126,14 +68,10 @@ fn grows_to_five_and_shrinks_under_load() {
     let report = cluster.run(&["verify"]);
     assert!(report.contains("All checks passed."), "{report}");
 
-    let (written, slowest) = writer.finish(&runtime);
-    println!("{written} writes, the slowest in {slowest:?}");
-    let count = runtime.block_on(async {
-        let mut client = cluster.client(cluster.urls()[0].clone()).await.unwrap();
-        let options = GetOptions::new().with_prefix().with_count_only();
-        client.get("load/", Some(options)).await.unwrap().count()
+    runtime.block_on(async {
+        load.wait_writes(1).await;
+        load.finish().await.assert_kept(cluster.channels().remove(0)).await;
     });
-    assert_eq!(u64::try_from(count).unwrap(), written);
 }
 
 #[test]

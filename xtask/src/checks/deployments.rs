@@ -35,8 +35,8 @@ pub(crate) const TASKS: &[Task] = &[
 ];
 
 fn compose(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
-    let (server, peers) = (shipped(sh)?, peers(sh)?);
-    Ok(cmd!(sh, "deploy/test-compose.sh {server} {peers}/etcdctl"))
+    let (layer, peers) = (release::image_layer(sh)?, peers(sh)?);
+    Ok(cmd!(sh, "deploy/test-compose.sh {layer} {peers}/etcdctl"))
 }
 
 fn helm(sh: &Shell) -> anyhow::Result<()> {

@@ -2,12 +2,13 @@
 
 use std::path::{self, PathBuf};
 
-use tempfile::TempDir;
+use anyhow::bail;
 use xshell::{Cmd, Shell, cmd};
 
-use super::{clients::released, go_test, peers, shipped, tested};
+use super::{clients::released, go_test, peers, rust, shipped, tested};
 use crate::{
-    task::{Task, option, subtask, task, words},
+    bench::render,
+    task::{Task, option, subtask, target, task, words},
     tools::go,
 };
 
@@ -35,10 +36,8 @@ pub(crate) const TASKS: &[Task] = &[
         let size = "-nodes 5 -pods 20 -namespaces 4 -objects 20 -customs 600 -hold 4s -settle 3s \
             -lasting 0s";
         let scenario = script(sh, "run")?.arg("scenario").args(size.split(' '));
-        Ok(scenario
-            .args(words(sh, "ARGS"))
-            .arg(format!("orrery={}", tested(sh)?.display()))
-            .run()?)
+        let store = format!("orrery={}", tested(sh)?.display());
+        render(sh, scenario.args(words(sh, "ARGS")).arg(store))
     }),
     task("kubernetes-regions", "`up --kubernetes` loses its write region", |sh| {
         Ok(script(sh, "regions")?.arg(tested(sh)?).run()?)
@@ -47,36 +46,32 @@ pub(crate) const TASKS: &[Task] = &[
         Ok(script(sh, "run")?.args(["up", "-server"]).arg(tested(sh)?).run()?)
     }),
     task("kubernetes-scenario", "the full scenario, on Orrery and etcd (ARGS=-help)", |sh| {
-        let stores = [("orrery", shipped(sh)?), ("etcd", peers(sh)?.join("etcd"))];
-        let stores = stores.map(|(name, server)| format!("{name}={}", server.display()));
-        Ok(script(sh, "run")?.arg("scenario").args(words(sh, "ARGS")).args(stores).run()?)
+        show(sh, "scenario")
     }),
     task("kubernetes-soak", "an upgrade and two hours of faults (root; ARGS='-soak 20m')", |sh| {
-        let given = option(sh, "RELEASED_BIN").map(PathBuf::from);
-        let previous = given.map_or_else(|| released(sh, "0.2.0").map(|it| it.1), Ok)?;
-        Ok(script(sh, "soak")?.args([shipped(sh)?, previous]).args(words(sh, "ARGS")).run()?)
+        show(sh, "soak")
     }),
     task(
         "kubernetes-load",
         "the load of 1,000 to the most nodes (LOAD=flags, RESULTS=FILE)",
-        |sh| load(sh, &["requests"]),
+        |sh| show(sh, "load"),
     ),
     task(
         "kubernetes-large-store",
         "compact 12 GiB with 2 GiB of memory (root; 30 GB of disk)",
-        |sh| load(sh, &["large-store"]),
+        |sh| show(sh, "large-store"),
     ),
     task("kubernetes-replace-member", "replace a member with 4 GiB (20 GB of disk)", |sh| {
-        load(sh, &["replace-member"])
+        show(sh, "replace-member")
     }),
     task("kubernetes-connections", "600 watches and 2,500 idle connections per member", |sh| {
-        load(sh, &["connections"])
+        show(sh, "connections")
     }),
     task("kubernetes-list-and-watch", "watch latency beside a list of 10,000 objects", |sh| {
-        load(sh, &["list-and-watch"])
+        show(sh, "list-and-watch")
     }),
     task("kubernetes-control-plane", "1,000 nodes and pod churn on a real control plane", |sh| {
-        load(sh, &["through", "-binaries", &programs(sh)?])
+        show(sh, "control-plane")
     }),
     task("kubernetes-fields", "regenerate the field names of Kubernetes' kinds", |sh| {
         go::install(sh)?;
@@ -85,26 +80,62 @@ pub(crate) const TASKS: &[Task] = &[
     }),
 ];
 
+/// The scenarios of the benchmark suite.
+pub(crate) const BENCHMARKS: [&str; 8] = [
+    "scenario",
+    "load",
+    "large-store",
+    "replace-member",
+    "connections",
+    "list-and-watch",
+    "control-plane",
+    "soak",
+];
+
 /// The tests in `kubeadm/` that need etcd and a control plane.
 const MIGRATION_TESTS: &str = "Migration|Blame";
 
 /// Returns the directory of Kubernetes' programs, which are built unless `KUBE_BIN` names one.
-pub(super) fn programs(sh: &Shell) -> anyhow::Result<String> {
+pub(crate) fn programs(sh: &Shell) -> anyhow::Result<String> {
     Ok(script(sh, "build")?.read()?)
 }
 
-/// Runs the load generator, which takes the machine-wide lock of benchmarks and fault tests.
-pub(crate) fn load(sh: &Shell, arguments: &[&str]) -> anyhow::Result<()> {
+/// Returns the command of one of [`BENCHMARKS`].
+pub(crate) fn benchmark<'a>(sh: &'a Shell, name: &str) -> anyhow::Result<Cmd<'a>> {
+    match name {
+        "scenario" => {
+            let stores = [("orrery", shipped(sh)?), ("etcd", peers(sh)?.join("etcd"))];
+            let stores = stores.map(|(name, server)| format!("{name}={}", server.display()));
+            Ok(script(sh, "run")?.arg("scenario").args(words(sh, "ARGS")).args(stores))
+        }
+        "soak" => {
+            let given = option(sh, "RELEASED_BIN").map(PathBuf::from);
+            let previous = given.map_or_else(|| released(sh, "0.2.0").map(|it| it.1), Ok)?;
+            let soak = script(sh, "soak")?.env("JEPSEN", rust::jepsen_program(sh)?);
+            Ok(soak.args([shipped(sh)?, previous]).args(words(sh, "ARGS")))
+        }
+        "load" => load(sh, &["requests"]),
+        "control-plane" => load(sh, &["through", "-binaries", &programs(sh)?]),
+        _ if BENCHMARKS.contains(&name) => load(sh, &[name]),
+        _ => bail!("unknown row {name:?}; valid rows: {}", BENCHMARKS.join(", ")),
+    }
+}
+
+/// Runs one of [`BENCHMARKS`] without saving its results.
+fn show(sh: &Shell, name: &str) -> anyhow::Result<()> {
+    render(sh, benchmark(sh, name)?)
+}
+
+/// Returns the command of the load generator, which takes the machine-wide lock of benchmarks.
+pub(crate) fn load<'a>(sh: &'a Shell, arguments: &[&str]) -> anyhow::Result<Cmd<'a>> {
     let (server, pinned) = (shipped(sh)?, peers(sh)?.join("etcd"));
     // An empty ETCD leaves etcd out.
     let etcd = sh.var_os("ETCD").unwrap_or(pinned.into());
     let results = option(sh, "RESULTS").map(path::absolute).transpose()?.unwrap_or_default();
-    let work = TempDir::with_prefix("orrery-load-")?;
-    let program = work.path().join("load");
-    let _dir = sh.push_dir("tests/kubernetes");
-    cmd!(sh, "go build -o {program} ./load").run()?;
+    let program = target(sh, "go/load");
+    cmd!(sh, "go build -C tests -o {program} ./kubernetes/load").quiet().run()?;
     let load = cmd!(sh, "{program} -server {server} -etcd {etcd} -results {results}");
-    Ok(load.args(arguments).args(words(sh, "LOAD")).run()?)
+    Ok(load.args(arguments).args(words(sh, "LOAD")))
 }
 
 fn script<'a>(sh: &'a Shell, name: &str) -> anyhow::Result<Cmd<'a>> {

@@ -1,6 +1,9 @@
 //! The tests that cargo builds: unit and process tests, simulations, fuzzing and the fault tests.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    path::PathBuf,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use xshell::{Cmd, Shell, cmd};
 
@@ -21,6 +24,7 @@ pub(crate) const TASKS: &[Task] = &[
         Ok(bbolt.env("PROPTEST_CASES", "5000").run()?)
     }),
     task("docs", "regenerate the reference pages, and the benchmark tables and plots", |sh| {
+        bench::report(sh)?.arg("pages").run()?;
         Ok(processes(sh, "reference::")?.env("ORRERY_UPDATE_DOCS", "1").run()?)
     }),
     task("simulate", "three members with faults (SEEDS=2000, or SEED=7 to replay one)", |sh| {
@@ -111,7 +115,7 @@ const SIMULATED: &str = "base raft-log storage store state-machine watch-hub raf
 pub(crate) fn matrix(sh: &Shell) -> anyhow::Result<()> {
     let options = [("--cells", "CELLS"), ("--nemeses", "NEMESES"), ("--jobs", "JOBS")];
     let matrix = jepsen(sh)?.arg("matrix").args(options.map(|it| flag(sh, it.0, it.1)).concat());
-    Ok(matrix.env("COMMIT", bench::measured_commit(sh)?).env("ETCD", etcd(sh)?).run()?)
+    Ok(matrix.env("ETCD", etcd(sh)?).run()?)
 }
 
 fn nextest(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
@@ -144,11 +148,18 @@ fn simulation<'a>(sh: &'a Shell, tests: &str) -> anyhow::Result<Cmd<'a>> {
     Ok(test.args(tests.split(' ')).quiet())
 }
 
-/// Builds the fault test harness and the server's test build, and returns the harness's command.
-fn jepsen(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
+/// Builds the fault test harness, and returns its path.
+pub(crate) fn jepsen_program(sh: &Shell) -> anyhow::Result<PathBuf> {
     tools::setup(sh)?;
     tools::install(sh, tools::FAULT_TOOLS)?;
-    cmd!(sh, "cargo build --quiet -p orrery-clockshim").run()?;
-    cmd!(sh, "cargo test --quiet --no-run --workspace").run()?;
-    Ok(sh.cmd(target(sh, "debug/jepsen")))
+    let packages = ["jepsen", "clockshim", "workspace-hack"].map(|name| format!("-porrery-{name}"));
+    cmd!(sh, "cargo build --quiet {packages...}").quiet().run()?;
+    Ok(target(sh, "debug/jepsen"))
+}
+
+/// Builds the fault test harness and the server's test build, and returns the harness's command.
+pub(crate) fn jepsen(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
+    let harness = jepsen_program(sh)?;
+    cmd!(sh, "cargo test --quiet --no-run --test tidy").run()?;
+    Ok(sh.cmd(harness))
 }

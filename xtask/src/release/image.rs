@@ -1,6 +1,6 @@
 //! Container images, written without a container engine or a base image.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::symlink, path::Path};
 
 use anyhow::Context;
 use serde_json::{Value, json};
@@ -10,8 +10,42 @@ use xshell::{Shell, cmd};
 use super::{Architecture, archive};
 use crate::task::sha256;
 
-/// Returns the image of the server. It has the layout of etcd's image, and no shell. Its libraries
-/// and CA bundle come from this Debian system, or its libraries from the architecture's sysroot.
+/// The directories of the user `orrery`. A new volume inherits their owner.
+const USER_DIRS: [&str; 2] = ["./certs", "./var/lib/orrery"];
+
+/// Returns the files of the server's image as a tar archive. It has the layout of etcd's image, and
+/// no shell. Its libraries and CA bundle come from this Debian system, or its libraries from the
+/// architecture's sysroot.
+pub(crate) fn layer(
+    sh: &Shell,
+    arch: &Architecture,
+    orrery: &Path,
+    etcdctl: &Path,
+) -> anyhow::Result<Vec<u8>> {
+    let work = TempDir::with_prefix("orrery-root-")?;
+    let root = work.path().join("root");
+    add_system_files(sh, arch, orrery, &root)?;
+    let bin = root.join("usr/local/bin");
+    cmd!(sh, "install -D {orrery} {bin}/orrery").quiet().run()?;
+    cmd!(sh, "install {etcdctl} {bin}/etcdctl").quiet().run()?;
+    ["etcd", "etcdutl"].iter().try_for_each(|name| symlink("orrery", bin.join(name)))?;
+    cmd!(sh, "install -D -m 644 LICENSE {root}/usr/share/doc/orrery/LICENSE").quiet().run()?;
+    cmd!(sh, "install -d {root}/certs {root}/var/lib").quiet().run()?;
+    cmd!(sh, "install -d -m 700 {root}/var/lib/etcd {root}/var/lib/orrery").quiet().run()?;
+    // The caller's umask must not matter.
+    cmd!(sh, "chmod -R go+rX {root}/etc").quiet().run()?;
+
+    let excluded = USER_DIRS.map(|dir| format!("--exclude={dir}"));
+    let of_root = Vec::from_iter(excluded.iter().map(String::as_str).chain(["."]));
+    let of_user = [["--owner=10001", "--group=10001"], USER_DIRS].concat();
+    let (layer, rest) = (work.path().join("layer.tar"), work.path().join("user.tar"));
+    fs::write(&layer, archive::tar(sh, &root, &of_root)?)?;
+    fs::write(&rest, archive::tar(sh, &root, &of_user)?)?;
+    cmd!(sh, "tar --concatenate --file {layer} {rest}").quiet().run()?;
+    Ok(fs::read(layer)?)
+}
+
+/// Returns the image of the server. `deploy/Dockerfile` gives its layer the same configuration.
 pub(crate) fn server(
     sh: &Shell,
     arch: &Architecture,
@@ -19,24 +53,6 @@ pub(crate) fn server(
     etcdctl: &Path,
     names: &[String],
 ) -> anyhow::Result<Vec<u8>> {
-    let work = TempDir::with_prefix("orrery-root-")?;
-    let root = work.path().join("root");
-    add_system_files(sh, arch, orrery, &root)?;
-    let user_dirs = cmd!(sh, "deploy/release/image-layout.sh {root} {orrery}").read()?;
-    cmd!(sh, "install {etcdctl} {root}/usr/local/bin/etcdctl").quiet().run()?;
-    // The caller's umask must not matter.
-    cmd!(sh, "chmod -R go+rX {root}/etc").quiet().run()?;
-
-    let user_dirs = Vec::from_iter(user_dirs.lines().map(|dir| format!(".{dir}")));
-    let excluded = Vec::from_iter(user_dirs.iter().map(|dir| format!("--exclude={dir}")));
-    let of_root = Vec::from_iter(excluded.iter().map(String::as_str).chain(["."]));
-    let mut of_user = vec!["--owner=10001", "--group=10001"];
-    of_user.extend(user_dirs.iter().map(String::as_str));
-    let (layer, rest) = (work.path().join("layer.tar"), work.path().join("user.tar"));
-    fs::write(&layer, archive::tar(sh, &root, &of_root)?)?;
-    fs::write(&rest, archive::tar(sh, &root, &of_user)?)?;
-    cmd!(sh, "tar --concatenate --file {layer} {rest}").quiet().run()?;
-
     let versions = arch.command(sh, orrery).arg("--version").read()?;
     let build = versions.lines().find_map(|line| line.strip_prefix("Git SHA: orrery-"));
     let build = build.context("the server reports no version")?;
@@ -54,7 +70,7 @@ pub(crate) fn server(
             "org.opencontainers.image.licenses": "Apache-2.0",
         },
     });
-    oci(sh, arch, &fs::read(layer)?, &config, names)
+    oci(sh, arch, &layer(sh, arch, orrery, etcdctl)?, &config, names)
 }
 
 /// Returns the image `name`, which has only the static `program` and runs it with `arguments`.
@@ -80,8 +96,13 @@ fn add_system_files(
 ) -> anyhow::Result<()> {
     cmd!(sh, "install -d {root} {root}/etc/ssl/certs").quiet().run()?;
     cmd!(sh, "install -d -m 1777 {root}/tmp").quiet().run()?;
-    sh.write_file(root.join("etc/passwd"), "root:x:0:0::/root:/sbin/nologin\n")?;
-    sh.write_file(root.join("etc/group"), "root:x:0:\n")?;
+    // As in etcd's image, the default user is root; existing pods and volumes rely on that.
+    let users = ["root:x:0:0::/root", "orrery:x:10001:10001::/var/lib/orrery"];
+    sh.write_file(
+        root.join("etc/passwd"),
+        users.map(|it| format!("{it}:/sbin/nologin\n")).concat(),
+    )?;
+    sh.write_file(root.join("etc/group"), "root:x:0:\norrery:x:10001:\n")?;
     sh.write_file(root.join("etc/nsswitch.conf"), "hosts: files dns\n")?;
     let sysroot = arch.sysroot.clone().unwrap_or_default();
     for library in arch.libraries(sh, orrery)? {

@@ -61,9 +61,16 @@ fn cell(server: &str, recoveries: &[Option<u64>], verdict: Verdict) -> Cell {
     Cell::from(&history(server, recoveries), &[result("replay", verdict)], "abcdef0")
 }
 
-/// Removes the padding of table cells.
-fn unaligned(text: &str) -> String {
-    Vec::from_iter(text.split(' ').filter(|word| !word.is_empty())).join(" ")
+/// Returns the text of the manual's tables.
+fn text_of(cells: &[Cell]) -> String {
+    let text = |block| match block {
+        results::Block::Text(text) => text + "\n",
+        results::Block::Table(table) => {
+            let rows = [table.head].into_iter().chain(table.rows);
+            rows.map(|row| format!("| {} |\n", row.join(" | "))).collect()
+        }
+    };
+    tables(cells).into_iter().map(text).collect()
 }
 
 /// Asserts that the page is well-formed and has no script.
@@ -116,10 +123,10 @@ fn recovery_is_compared_with_etcd_at_same_seed() {
         cell("orrery 0.1.0", &[Some(300), Some(100), Some(500), None], Verdict::Valid),
         cell("etcd 3.6.0", &[Some(1_200), Some(1_200), Some(1_400)], Verdict::Valid),
     ];
-    let text = unaligned(&results_markdown(&cells));
+    let text = text_of(&cells);
     assert!(text.contains("| kill | 0.00 s | 0.00 s | **1 timed out** | 1.40 s |"), "{text}");
     assert!(text.contains("| kill | 1 of 1 | register | 4 | 0.30 s | **1 timed out** |"), "{text}");
-    assert!(verdict_markdown(&cells).contains("**1 cell: 1 valid, 0 violated, 0 unknown.**"));
+    assert!(verdict(&cells).contains("**1 cell: 1 valid, 0 violated, 0 unknown.**"));
     let html = index_html(&cells);
     check(&html);
     assert!(html.contains(">300 ms (0.25×)<"), "{html}");
@@ -132,7 +139,7 @@ fn failures_are_listed_first() {
         cell("orrery", &[], Verdict::Unknown("too late".to_owned())),
         cell("orrery", &[], Verdict::Violated("lost 3\nat revision 9".to_owned())),
     ];
-    let text = results_markdown(&cells);
+    let text = text_of(&cells);
     let pos = |needle: &str| text.find(needle).unwrap_or_else(|| panic!("{needle} in {text}"));
     assert!(pos("### violated: register under kill, seed 7") < pos("### unknown: register"));
     assert!(pos("\n    lost 3\n    at revision 9\n") < pos("\n    too late\n"));
@@ -149,7 +156,7 @@ fn escapes_hostile_text() {
     (cell.commit, cell.report) = (HOSTILE.to_owned(), HOSTILE.to_owned());
     check(&index_html(&[cell.clone()]));
     let cells = [cell];
-    let text = verdict_markdown(&cells) + &results_markdown(&cells);
+    let text = verdict(&cells) + &text_of(&cells);
     for line in text.lines().filter(|line| !line.starts_with("    ")) {
         assert!(!line.contains("<script") || line.contains("\\<script"), "{line}");
         assert!(!line.starts_with("# c") && !line.starts_with("```"), "{line}");
@@ -161,6 +168,6 @@ fn renders_empty_matrix() {
     let html = index_html(&[]);
     check(&html);
     assert!(html.contains("Nothing was run yet"));
-    assert!(verdict_markdown(&[]).contains("**0 cells"));
-    assert!(results_markdown(&[]).contains("| nemesis |"));
+    assert!(verdict(&[]).contains("**0 cells"));
+    assert!(text_of(&[]).contains("| nemesis |"));
 }
