@@ -106,7 +106,13 @@ fn add_system_files(
     sh.write_file(root.join("etc/nsswitch.conf"), "hosts: files dns\n")?;
     let sysroot = arch.sysroot.clone().unwrap_or_default();
     for library in arch.libraries(sh, orrery)? {
-        cmd!(sh, "install -D {sysroot}{library} {root}{library}").quiet().run()?;
+        let install = cmd!(sh, "install -D {sysroot}{library}").quiet();
+        if library.starts_with("/lib") || library.starts_with("/usr/lib") {
+            install.arg(root.join(&library[1..])).run()?;
+        } else {
+            // That of another compiler. The image has no ld.so.cache that would list its directory.
+            install.args(["--strip", "--target-directory"]).arg(root.join("usr/lib")).run()?;
+        }
     }
     for package in ["libc6", "libstdc++6", "ca-certificates"] {
         let file = format!("/usr/share/doc/{package}/copyright");
