@@ -2,7 +2,8 @@
 
 use std::{
     fs::{self, Permissions},
-    os::unix::fs::PermissionsExt,
+    io,
+    os::unix::fs::{PermissionsExt, symlink},
     process::Command,
 };
 
@@ -34,7 +35,7 @@ pub(super) fn backup_cost(sh: &Shell) -> anyhow::Result<()> {
         exec "$dir/server" "$@" --backup-to="file://$dir/backup" --backup-key-file="$dir/key""#;
     sh.write_file(&with_backup, script)?;
     fs::set_permissions(&with_backup, Permissions::from_mode(0o755))?;
-    std::os::unix::fs::symlink(&server, dir.join("server"))?;
+    symlink(&server, dir.join("server"))?;
 
     let (speed, rounds) = (speed_program(sh)?, option_or(sh, "ROUNDS", "15"));
     let compare = cmd!(sh, "{speed} --ours {with_backup} --other {server} --benchmark -");
@@ -61,6 +62,7 @@ pub(super) fn stability(sh: &Shell) -> anyhow::Result<()> {
         let seconds = 60 * left.min(RUN_MINUTES_MAX);
         let mut run = Command::from(rust::jepsen(sh)?);
         run.args(["run", "--nemesis=rough", &format!("--seconds={seconds}")]);
+        run.stdout(io::stderr());
         // A leader change also fails the run, so its status says nothing more.
         run.arg(format!("--seed={left}")).arg("--out").arg(out.path()).status()?;
         let cell: Value = serde_json::from_str(&sh.read_file(out.path().join("cell.json"))?)?;

@@ -23,7 +23,7 @@ pub(super) struct Suite {
     pub(super) variations: &'static [&'static str],
 }
 
-/// Without `SUITE`, this leaves out the scenarios that take hours. `ARGS=--help` lists the flags.
+/// Without `SUITE`, this leaves out the scenarios that take hours. `ARGS` adds flags of `speed`.
 pub(super) const PERFORMANCE: Suite = Suite {
     name: "performance",
     about: "throughput, latency, CPU time and memory",
