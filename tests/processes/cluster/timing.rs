@@ -48,6 +48,7 @@ async fn timing_change_fails_no_request() {
     }
     let stats = load.finish().await;
     assert_eq!(stats.errors, [""; 0]);
+    assert_eq!(stats.failed, [""; 0]);
     stats.assert_kept(cluster.channel(2).await).await;
 }
 
