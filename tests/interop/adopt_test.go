@@ -58,7 +58,7 @@ func TestADataDirectoryIsAdoptedAndHandedBack(t *testing.T) {
 	expect(t, "the member", etcdctl(t, c.Endpoints(), "", "member", "list"), before)
 	aside := contents(t, filepath.Join(dir, "etcd-before-orrery"))
 	expect(t, "etcd's files", strings.ReplaceAll(aside, "etcd-before-orrery", "member"), files)
-	printed := regexp.MustCompile(`"command":("etcdctl[^"]*")`).FindStringSubmatch(m.LogEnd(1000))
+	printed := regexp.MustCompile(`"command":("etcdctl[^"]*")`).FindStringSubmatch(logs(t, m, `"command":"etcdctl`))
 	m.Kill()
 	c.restart(0)
 
@@ -82,7 +82,7 @@ func TestOfSeveralMembersTheOneThatHasMostIsAdopted(t *testing.T) {
 	for _, m := range c.Members {
 		m.Set("--wal-dir", m.Argument("--data-dir")+"-wal")
 	}
-	check(t, c.Start(authority.MemberFlags(must(authority.Issue("member")))...))
+	check(t, c.Start(append(authority.MemberFlags(must(authority.Issue("member"))), steady)...))
 	client := func(at int) *clientv3.Client {
 		return newClientWith(t, clientv3.Config{Endpoints: c.Endpoints()[at : at+1], TLS: c.TLS})
 	}
@@ -94,9 +94,7 @@ func TestOfSeveralMembersTheOneThatHasMostIsAdopted(t *testing.T) {
 	// The first waits for a majority, also over a restart, while the other two go on as etcds.
 	c.Members[behind].Kill()
 	adopt(t, c.Members[behind])
-	eventually(t, "it waits", func() bool {
-		return strings.Contains(c.Members[behind].LogEnd(20), "adopting etcd's data")
-	})
+	logs(t, c.Members[behind], "adopting etcd's data")
 	c.Members[behind].Kill()
 	refusesToStart(t, orrery(t), c.Members[behind], "is not finished", "--adopt-etcd-data=false")
 	check(t, c.Members[behind].Start())

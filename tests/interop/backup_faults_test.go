@@ -104,12 +104,12 @@ func TestAPanicStopsOnlyItsBackgroundJob(t *testing.T) {
 	w.standBy(sourceAt(startEtcd(t).Endpoints()...))
 	eventually(t, "a backup", func() bool { return w.BackupStatus().Restorable.Revision > 0 })
 	contains(t, page(t, m.URL()+"/metrics"), "orrery_background_panics_total 2")
-	expect(t, "panics in the log", m.Logged("panic in a background job"), 2)
 
 	w.order("cutover", "--quiet-for=0s")
 	_, err := newClient(t, m.URL()).Put(deadline(t), "stall-apply", "v")
 	expect(t, "a put whose application panics fails", err != nil, true)
 	eventually(t, "a panic of the core ends the member", func() bool { return !m.Process.Running() })
+	expect(t, "panics in the log", m.Logged("panic in a background job"), 2)
 }
 
 func TestABackupFollowsNewCredentialsToAStoreWithoutConditionalWrites(t *testing.T) {

@@ -70,9 +70,8 @@ func TestSnapshotTransferResumesOverAFlakyLink(t *testing.T) {
 	saved := leader.Logged("saved snapshot")
 	writeUntil("a purge", func() bool { return leader.Logged("saved snapshot") >= saved+2 })
 
-	applied := follower.Logged("applied snapshot")
 	check(t, follower.Start())
-	writeUntil("the snapshot", func() bool { return follower.Logged("applied snapshot") > applied })
+	writeUntil("the snapshot", func() bool { return follower.Logged("applied snapshot") > 0 })
 	must(client.Put(ctx, "after it", ""))
 	reader := newClient(t, follower.URL())
 	writeUntil("the follower catches up", func() bool {
@@ -81,5 +80,5 @@ func TestSnapshotTransferResumesOverAFlakyLink(t *testing.T) {
 	})
 	follower.Process.Stop()
 	expect(t, "the transfer resumed", follower.Logged("resuming interrupted snapshot transfer") > 0, true)
-	expect(t, "snapshots; more mean that the entries after one were purged", follower.Logged("applied snapshot"), applied+1)
+	expect(t, "snapshots; more mean that the entries after one were purged", follower.Logged("applied snapshot"), 1)
 }

@@ -15,18 +15,29 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"orrery.invalid/tests/members"
 )
 
 const (
-	// Longer than any condition takes on a busy machine.
-	patience = 2 * time.Minute
+	patience = members.Patience
 	// The deadline of all requests of a test.
 	testDeadline = 5 * time.Minute
 	poll         = 10 * time.Millisecond
+	// The seconds of a lease that outlasts its test without a renewal.
+	longTTL = 600
+	// The seconds of a lease that must outlive its TTL by renewals. It survives a pause of 8 s, which is longer than
+	// members wait for a request.
+	renewedTTL = 12
 )
+
+func TestMain(m *testing.M) {
+	// The default of etcdctl and of Orrery's commands is two seconds.
+	os.Setenv("ETCDCTL_DIAL_TIMEOUT", patience.String())
+	m.Run()
+}
 
 // cluster is a set of server processes on loopback. They end with the test.
 type cluster struct {
@@ -100,10 +111,8 @@ func newClient(t *testing.T, endpoints ...string) *clientv3.Client {
 
 func newClientWith(t *testing.T, config clientv3.Config) *clientv3.Client {
 	t.Helper()
-	// A user comes in within it.
-	config.DialTimeout = 30 * time.Second
-	// A member that was killed is left at once for another.
-	config.DialKeepAliveTime, config.DialKeepAliveTimeout = time.Second, time.Second
+	// It also limits the login.
+	config.DialTimeout = patience
 	client, err := clientv3.New(config)
 	check(t, err)
 	t.Cleanup(func() { client.Close() })
@@ -160,6 +169,38 @@ func succeeds(t *testing.T, what string, attempt func() error) {
 			t.Fatalf("not in %v: %s: %v", patience, what, err)
 		}
 	}
+}
+
+// logs waits for a line with these words, and returns the log up to the end of that line. A member writes its log
+// in the background, so later lines may be missing.
+func logs(t *testing.T, m *members.Member, words string) (log string) {
+	t.Helper()
+	eventually(t, m.Name+" logs: "+words, func() bool {
+		before, after, isFound := strings.Cut(string(must(os.ReadFile(m.Log))), words)
+		rest, _, isComplete := strings.Cut(after, "\n")
+		log = before + words + rest
+		return isFound && isComplete
+	})
+	return log
+}
+
+// finalLog stops a member, and returns all that it has logged.
+func finalLog(m *members.Member) string {
+	m.Process.Stop()
+	return string(must(os.ReadFile(m.Log)))
+}
+
+// putExpiring writes a key with a lease of two seconds. It takes another lease if one ends before the put.
+func putExpiring(t *testing.T, client *clientv3.Client, key string) (lease clientv3.LeaseID) {
+	t.Helper()
+	var err error
+	eventually(t, "a put within the TTL", func() bool {
+		lease = must(client.Grant(deadline(t), 2)).ID
+		_, err = client.Put(deadline(t), key, "1", clientv3.WithLease(lease))
+		return !errors.Is(err, rpctypes.ErrLeaseNotFound)
+	})
+	check(t, err)
+	return lease
 }
 
 // goList is what the go command knows of modules.

@@ -37,12 +37,15 @@ func startBrokenWatcher(t *testing.T, size int, failpoints string, flags ...stri
 		m.Environment = []string{"FAILPOINTS=" + failpoints}
 	}
 	check(t, c.Start(flags...))
-	if failpoints != "" && !strings.Contains(c.Members[0].LogEnd(1000), "failpoint enabled") {
+	if failpoints != "" && !hasFailpoints(t, c.Members[0]) {
 		t.Skip("this build cannot be broken on purpose")
 	}
-	return &watcher{c, members.Tool{Binary: orrery(t), Flags: []string{
-		"--endpoints=" + strings.Join(c.Endpoints(), ","), "--dial-timeout=20s",
-	}}}
+	return &watcher{c, c.Tool()}
+}
+
+// hasFailpoints returns whether a member's build has taken up its FAILPOINTS.
+func hasFailpoints(t *testing.T, m *members.Member) bool {
+	return strings.Contains(logs(t, m, members.ReadyLine), "failpoint enabled")
 }
 
 func sourceAt(endpoints ...string) string {
@@ -248,10 +251,13 @@ func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.
 	report := w.order(showing(good, root, through, known)...)
 	expect(t, "connections through the proxy", proxy.Connections() > 0, true)
 	expect(t, "certificates", len(report.Certificates), 3)
-	for _, secret := range []string{password("root"), "PRIVATE KEY"} {
-		told := must(w.Run("show", "-n", "old", "-o", "json")) + w.Members[0].LogEnd(1000)
-		expect(t, secret+" is told", strings.Contains(told, secret), false)
-	}
+	told := must(w.Run("show", "-n", "old", "-o", "json"))
+	defer func() {
+		told += finalLog(w.Members[0])
+		for _, secret := range []string{password("root"), "PRIVATE KEY"} {
+			expect(t, secret+" is told", strings.Contains(told, secret), false)
+		}
+	}()
 
 	ended := w.order(showing(client(time.Now().Add(-time.Minute)), root, "--force")...)
 	expect(t, ended.Reason, ended.ConnectivityStatus, "Expired")

@@ -95,7 +95,7 @@ func moduleDir(t *testing.T, module string) string {
 func TestErrorsOfMembership(t *testing.T) {
 	t.Parallel()
 	onEach(t, func(t *testing.T, binary string) {
-		ctx, c := deadline(t), startClusterOf(t, binary, 3)
+		ctx, c := deadline(t), startClusterOf(t, binary, 3, steady)
 		leader := c.leader()
 		at := c.raw(t, leader)
 		add := func(learner bool, urls ...string) error {

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -21,11 +22,6 @@ const tookItsPlace = "finished joining the cluster"
 func prepareHealing(t *testing.T) (*cluster, []string) {
 	token := "--join-token-file=" + must(members.WriteSecret(t.TempDir(), "token"))
 	return prepareCluster(t, orrery(t), "http", 3), []string{token, "--join-replace-interval=0s", "--scrub-interval=1s"}
-}
-
-func logs(t *testing.T, m *members.Member, words string) {
-	t.Helper()
-	eventually(t, m.Name+" logs: "+words, func() bool { return m.Logged(words) > 0 })
 }
 
 // voters are the names of all members, none of which may be a learner.
@@ -82,7 +78,10 @@ func TestAMemberThatFailsForWantOfItsDirectoryComesBack(t *testing.T) {
 	must(client.Put(deadline(t), "kept", "v"))
 	check(t, os.RemoveAll(m.Argument("--data-dir")))
 	eventually(t, "it fails", func() bool {
-		waits(func(ctx context.Context) error { _, err := client.Put(ctx, "k", "v"); return err })
+		// The put hangs once the member has failed, and its outcome does not matter.
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, _ = client.Put(ctx, "k", "v")
 		return m.Logged("member stopped on a fatal error") > 0
 	})
 	logs(t, m, "joining as a new member")
@@ -97,7 +96,7 @@ func TestAMemberThatStoresSomethingElseIsOutvotedOnlyByAMajority(t *testing.T) {
 	odd := c.Members[0]
 	odd.Environment = []string{"FAILPOINTS=value-changed=1*return"}
 	check(t, c.StartHealing(append(flags, "--snapshot-count=5", "--snapshot-catchup-entries=1")...))
-	if odd.Logged("failpoint enabled") == 0 {
+	if !hasFailpoints(t, odd) {
 		t.Skip("this build cannot be broken")
 	}
 	c.Members[2].Kill()
@@ -108,11 +107,12 @@ func TestAMemberThatStoresSomethingElseIsOutvotedOnlyByAMajority(t *testing.T) {
 		contains(t, page(t, m.URL()+"/metrics"), "orrery_member_damaged 1")
 	}
 	must(client.Put(ctx, "writes", "go on"))
-	expect(t, "data that was set aside", odd.Logged("quarantined corrupt data"), 0)
+	expect(t, "data that was set aside", matches(odd, "damaged-*"), 0)
 
 	c.restart(2)
 	logs(t, odd, "differs from that of the majority in /registry/pods/")
 	logs(t, odd, tookItsPlace)
+	expect(t, "data that was set aside by the majority's vote", matches(odd, "damaged-*"), 1)
 	expect(t, "its value", string(must(newClient(t, odd.URL()).Get(ctx, "/registry/pods/a/b", clientv3.WithSerializable())).Kvs[0].Value), "to be changed")
 	eventually(t, "the other one is cleared", func() bool {
 		return strings.Contains(page(t, c.Members[1].URL()+"/metrics"), "orrery_member_damaged 0")
@@ -125,7 +125,8 @@ func TestWhoMayJoinAndWhosePlaceItTakes(t *testing.T) {
 	for _, m := range c.Members {
 		m.Set("--zone", m.Name)
 	}
-	flags = append(flags, "--region=r", "--join-replace-after=2s")
+	// A member that only pauses must not be replaced.
+	flags = append(flags, "--region=r", "--join-replace-after=8s")
 	newcomer := func(name string, more ...string) *members.Member {
 		m := must(members.NewMember(orrery(t), t.TempDir(), "http", name))
 		m.Arguments = slices.Concat(m.Arguments, flags, []string{c.JoinFlag()}, more)
@@ -134,8 +135,7 @@ func TestWhoMayJoinAndWhosePlaceItTakes(t *testing.T) {
 		return m
 	}
 	early := newcomer("early")
-	logs(t, early, "waiting to join")
-	expect(t, "it has founded a cluster", early.Logged(members.ReadyLine), 0)
+	expect(t, "it has founded a cluster", strings.Contains(logs(t, early, "waiting to join"), members.ReadyLine), false)
 	check(t, c.Start(flags...))
 	logs(t, early, tookItsPlace)
 	logs(t, newcomer("stranger", "--join-token-file="+must(members.WriteSecret(t.TempDir(), "other"))), "does not match the members' token")

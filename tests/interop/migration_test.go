@@ -226,7 +226,7 @@ func expectSameStore(t *testing.T, h history, ours, etcds server) {
 	if h.floor == h.revision {
 		return
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), testDeadline)
+	ctx, cancel := context.WithCancel(deadline(t))
 	defer cancel()
 	first := max(h.floor, 1)
 	// Debian's etcd 3.4 forgets a deletion at the revision of its compaction.

@@ -80,7 +80,7 @@ func visit(url string, config *tls.Config, shown *tls.Certificate) error {
 	config = config.Clone()
 	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return shown, nil }
 	transport := &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}
-	answer, err := (&http.Client{Transport: transport, Timeout: testDeadline}).Get(url + "/version")
+	answer, err := (&http.Client{Transport: transport, Timeout: patience}).Get(url + "/version")
 	if err != nil {
 		return err
 	}

@@ -18,7 +18,7 @@ func slaCommand(t *testing.T, flags ...string) *exec.Cmd {
 
 func TestSLAMeasuresAnyClusterUnderItsOwnPrefix(t *testing.T) {
 	onEach(t, func(t *testing.T, binary string) {
-		c := startClusterOf(t, binary, 3, "--bcrypt-cost=4")
+		c := startClusterOf(t, binary, 3, "--bcrypt-cost=4", steady)
 		at, down := c.Endpoints(), (c.leader()+1)%3
 		for _, line := range []string{
 			"put probes/kept 1", "user add root:r", "user grant-role root root", "user add prober:p", "role add probers",

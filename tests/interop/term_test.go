@@ -97,9 +97,7 @@ func TestTheTermDoesNotFallInAMoveUnderOneClusterID(t *testing.T) {
 				check(t, os.RemoveAll(m.Argument("--data-dir")))
 			}
 			check(t, first.Start(steady))
-			w := &watcher{first, members.Tool{Binary: orrery(t), Flags: []string{
-				"--endpoints=" + strings.Join(first.Endpoints(), ","), "--dial-timeout=20s",
-			}}}
+			w := &watcher{first, first.Tool()}
 			w.standBy(sourceAt(old.Endpoints()...))
 			for _, m := range w.Members {
 				must(newClient(t, m.URL()).Get(deadline(t), "k"))

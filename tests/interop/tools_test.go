@@ -16,7 +16,7 @@ func runTool(t *testing.T, line, input string, variables ...string) (string, str
 	var output, errors strings.Builder
 	command := exec.CommandContext(deadline(t), orrery(t), strings.Fields(line)...)
 	command.Stdin, command.Stdout, command.Stderr = strings.NewReader(input), &output, &errors
-	command.Dir, command.Env = t.TempDir(), append(variables, "ETCDCTL_DIAL_TIMEOUT=0m20s")
+	command.Dir, command.Env = t.TempDir(), append(variables, "ETCDCTL_DIAL_TIMEOUT="+patience.String())
 	err := command.Run()
 	expect(t, line+": the exit status agrees with "+errors.String(), err != nil, strings.Contains(errors.String(), "Error: "))
 	return output.String(), errors.String()
@@ -66,7 +66,7 @@ func TestPasswordsAreReadFromFilesAndInputAndNeverShown(t *testing.T) {
 	}
 	port := must(members.Reserve())
 	defer port.Close()
-	shown := page(t, w.Endpoints()[0]+"/debug/vars") + page(t, w.Endpoints()[0]+"/debug/pprof/cmdline") + w.Members[0].LogEnd(100_000)
+	shown := page(t, w.Endpoints()[0]+"/debug/vars") + page(t, w.Endpoints()[0]+"/debug/pprof/cmdline") + finalLog(w.Members[0])
 	for _, line := range []string{"help undo", "cluster connect --help", "snapshot save -h", "backup list", "history a", "history a --pasword=" + secret,
 		"cluster list", "region list", "throughput show", "upgrade check", "backup status", "snapshot save f",
 		"snapshot save f --endpoints " + port.Address() + ",http://a:" + secret + "@" + port.Address()} {

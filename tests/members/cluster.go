@@ -21,8 +21,8 @@ import (
 const (
 	// ReadyLine is what a server logs when clients may come.
 	ReadyLine = "ready to serve client requests"
-	// StartDeadline is longer than a start takes on a busy machine.
-	StartDeadline = 60 * time.Second
+	// Patience is the deadline of every wait. It is longer than any condition takes on a busy machine.
+	Patience = 2 * time.Minute
 
 	callTimeout = 2 * time.Second
 	poll        = 10 * time.Millisecond
@@ -119,7 +119,7 @@ func (m *Member) Start() error {
 
 // Ready waits until the member serves clients.
 func (m *Member) Ready() error {
-	for end := time.Now().Add(StartDeadline); time.Now().Before(end); time.Sleep(poll) {
+	for end := time.Now().Add(Patience); time.Now().Before(end); time.Sleep(poll) {
 		log, err := os.ReadFile(m.Log)
 		if err == nil && bytes.Contains(log, []byte(ReadyLine)) {
 			return nil
@@ -128,7 +128,7 @@ func (m *Member) Ready() error {
 			return fmt.Errorf("%s has ended:\n%s", m.Name, m.LogEnd(5))
 		}
 	}
-	return fmt.Errorf("%s is not ready in %v:\n%s", m.Name, StartDeadline, m.LogEnd(5))
+	return fmt.Errorf("%s is not ready in %v:\n%s", m.Name, Patience, m.LogEnd(5))
 }
 
 // Kill ends a member without warning, and waits until it is gone.

@@ -20,7 +20,7 @@ import (
 
 const (
 	// How long members may take to answer after they were started.
-	readyPatience = 60 * time.Second
+	readyPatience = members.Patience
 	callTimeout   = 3 * time.Second
 	pollPause     = 200 * time.Millisecond
 )
