@@ -2,8 +2,10 @@ package interop
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"net/http"
+	"os"
 	"regexp"
 	"slices"
 	"strconv"
@@ -11,7 +13,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -23,11 +24,15 @@ import (
 	"orrery.invalid/tests/members"
 )
 
-// total adds up the series of the first member's metrics that begin with a text.
+const throttledRequests = "orrery_throttled_requests_total"
+
+// total adds up the series of all members' metrics that begin with a text.
 func (w *watcher) total(series string) (sum float64) {
-	for line := range strings.Lines(page(w.t, w.Endpoints()[0]+"/metrics")) {
-		if words := strings.Fields(line); strings.HasPrefix(line, series) {
-			sum += must(strconv.ParseFloat(words[len(words)-1], 64))
+	for _, endpoint := range w.Endpoints() {
+		for line := range strings.Lines(page(w.t, endpoint+"/metrics")) {
+			if words := strings.Fields(line); strings.HasPrefix(line, series) {
+				sum += must(strconv.ParseFloat(words[len(words)-1], 64))
+			}
 		}
 	}
 	return sum
@@ -40,20 +45,37 @@ func (w *watcher) spent(container string) float64 {
 // isThrottled makes a call, and gives it up if it has to wait for a budget.
 func (w *watcher) isThrottled(call func(context.Context) error) bool {
 	w.t.Helper()
+	isThrottled, _ := w.throttle(call)
+	return isThrottled
+}
+
+// waits is isThrottled for a tenant that is deep in debt: the call must not have ended before it was given up.
+func (w *watcher) waits(call func(context.Context) error) bool {
+	w.t.Helper()
+	isThrottled, err := w.throttle(call)
+	if isThrottled {
+		fails(w.t, err, "context canceled")
+	}
+	return isThrottled
+}
+
+// throttle cancels a call once a member counts it as throttled. Any other call must succeed.
+func (w *watcher) throttle(call func(context.Context) error) (isThrottled bool, err error) {
+	w.t.Helper()
 	ctx, cancel := context.WithCancel(deadline(w.t))
 	defer cancel()
-	const series = "orrery_throttled_requests_total"
-	before, done := w.total(series), make(chan error, 1)
+	before, done := w.total(throttledRequests), make(chan error, 1)
 	go func() { done <- call(ctx) }()
-	for w.total(series) == before {
-		select {
-		case err := <-done:
-			check(w.t, err)
-			return w.total(series) > before
-		case <-time.After(20 * time.Millisecond):
-		}
+	eventually(w.t, "the call ends or is throttled", func() bool {
+		hasEnded := len(done) > 0
+		isThrottled = w.total(throttledRequests) > before
+		return hasEnded || isThrottled
+	})
+	cancel()
+	if err = <-done; !isThrottled {
+		check(w.t, err)
 	}
-	return true
+	return isThrottled, err
 }
 
 func doing(client *clientv3.Client, operations ...clientv3.Op) func(context.Context) error {
@@ -166,7 +188,9 @@ func TestEachTenantPaysForItsKeysAndForTheWorkOnThem(t *testing.T) {
 	costs := func(what string, ofA, ofB float64, call func(context.Context) error) {
 		a, b := w.spent("a"), w.spent("b")
 		check(t, call(deadline(t)))
-		if a, b = w.spent("a")-a, w.spent("b")-b; a < ofA || a > 1.25*ofA || b < ofB || b > 1.25*ofB {
+		// A replay may be paid for after its events were sent.
+		eventually(t, "the payment for "+what, func() bool { return w.spent("a")-a >= ofA && w.spent("b")-b >= ofB })
+		if a, b = w.spent("a")-a, w.spent("b")-b; a > 1.25*ofA || b > 1.25*ofB {
 			t.Errorf("%s: %.1f and %.1f request units, want about %v and %v", what, a, b, ofA, ofB)
 		}
 	}
@@ -289,11 +313,17 @@ func TestALimitHoldsWithoutAllMembersAndBecomesExactWithThem(t *testing.T) {
 	})
 	must(client.Put(deadline(t), "shop/a", ""))
 	fails(t, doing(client, clientv3.OpPut("shop/b", ""))(deadline(t)), "limit of 1 keys")
+	// A member records a format in its data directory before the cluster activates it.
 	isExact := func() bool {
-		return slices.ContainsFunc(w.Members, func(m *members.Member) bool { return m.Logged(`activated newer command format","format":6`) > 0 })
+		var dir struct{ Format int }
+		check(t, json.Unmarshal(must(os.ReadFile(w.Members[0].Argument("--data-dir")+"/member/orrery.json")), &dir))
+		return dir.Format >= 6
 	}
 	expect(t, "exact before", isExact(), false)
 	check(t, away.Start())
-	eventually(t, "the format is raised", isExact)
+	eventually(t, "the format is raised", func() bool {
+		return slices.ContainsFunc(w.Members, func(m *members.Member) bool { return m.Logged(`activated newer command format","format":6`) > 0 })
+	})
+	expect(t, "exact afterwards", isExact(), true)
 	w.shows("shop/ 1 of 1")
 }

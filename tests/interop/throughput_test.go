@@ -2,14 +2,12 @@ package interop
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -39,12 +37,6 @@ func (w *watcher) shows(words string) {
 // overdraw leaves the tenant of a client at one member in debt for half a minute, if it has the smallest budget.
 func overdraw(t *testing.T, client *clientv3.Client, prefix string) {
 	must(client.Put(deadline(t), prefix+"dear", strings.Repeat("v", 1<<20)))
-}
-
-func waits(call func(context.Context) error) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-	defer cancel()
-	return errors.Is(call(ctx), context.DeadlineExceeded)
 }
 
 func TestRequestsAreToldTheirPriceAndCounted(t *testing.T) {
@@ -109,10 +101,10 @@ func whatWaits(t *testing.T, failpoints string) string {
 	client := newClient(t, w.Endpoints()...)
 	w.set("--throughput 400")
 	overdraw(t, client, "")
-	session, node := must(concurrency.NewSession(client, concurrency.WithTTL(60))), "/registry/leases/kube-node-lease/a"
+	session, node := must(concurrency.NewSession(client, concurrency.WithTTL(longTTL))), "/registry/leases/kube-node-lease/a"
 	var waited []string
 	try := func(name string, call func(context.Context) (any, error)) {
-		if waits(func(ctx context.Context) error { _, err := call(ctx); return err }) {
+		if w.waits(func(ctx context.Context) error { _, err := call(ctx); return err }) {
 			waited = append(waited, name)
 		}
 	}
@@ -171,7 +163,7 @@ func TestATenantInDebtHoldsUpNeitherOthersNorAdmins(t *testing.T) {
 	}
 	noisy, other, root := as("noisy"), as("other"), as("root")
 	gets := func(client *clientv3.Client, key string) bool {
-		return !waits(func(ctx context.Context) error { _, err := client.Get(ctx, key); return err })
+		return !w.waits(func(ctx context.Context) error { _, err := client.Get(ctx, key); return err })
 	}
 	overdraw(t, noisy, "")
 	expect(t, "the user, before the prefix", gets(noisy, "shop/a"), false)
@@ -198,7 +190,7 @@ func TestAPoolAndAutoscaleGiveMoreThanTheLeast(t *testing.T) {
 		overdraw(t, client, "scaling/")
 	}
 	overdraw(t, client, "alone/")
-	expect(t, "one without a share waits", waits(func(ctx context.Context) error { _, err := client.Get(ctx, "alone/a"); return err }), true)
+	expect(t, "one without a share waits", w.waits(func(ctx context.Context) error { _, err := client.Get(ctx, "alone/a"); return err }), true)
 	contains(t, page(t, w.Endpoints()[0]+"/metrics"), `AutoscaleMaxThroughput{tenant="EtcdDB/scaling",region=""} 200000`)
 }
 
@@ -232,7 +224,11 @@ func TestCalibrationLeavesNoKeyAndRefusesToMeasureABudget(t *testing.T) {
 	check(t, w.ThroughputAs(&found, "calibrate --time 100ms"))
 	expect(t, fmt.Sprint(found), found.Budgets > 0 && found.Budgets < found.RequestUnits, true)
 	expect(t, "keys", etcdctl(t, w.Endpoints(), "", "get", "", "--prefix"), "")
-	w.set(fmt.Sprint("--throughput ", max(400, found.Budgets/200*100)))
-	_, err := w.Throughput("calibrate --time 100ms")
-	fails(t, err, "requests were throttled during calibration")
+	w.set("--throughput 400")
+	outcome := make(chan error, 1)
+	go func() { _, err := w.Throughput("calibrate --time 100ms"); outcome <- err }()
+	eventually(t, "a throttled request", func() bool { return w.total(throttledRequests) > 0 })
+	// With the small budget, the calibration would take more than a minute.
+	w.set("--throughput 1000000")
+	fails(t, <-outcome, "requests were throttled during calibration")
 }
