@@ -84,7 +84,7 @@ func TestHistoryWithoutAuditingIsReported(t *testing.T) {
 	})
 	must(a.Do("audit", "enable"))
 	a.logs("changes", `"reset".*\n.*"sequence":1,`)
-	must(a.Do("audit", "status"))
+	succeeds(t, "a healthy audit log", func() error { _, err := a.Do("audit", "status"); return err })
 }
 
 func TestAuditStatusNamesAMemberThatIsDown(t *testing.T) {

@@ -2,7 +2,6 @@ package interop
 
 import (
 	"bytes"
-	"context"
 	"crypto/tls"
 	"fmt"
 	"os"
@@ -12,8 +11,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -81,8 +80,7 @@ func TestBlameNamesCertificatesAndLeases(t *testing.T) {
 	must(tool.Do("audit", "enable"))
 	must(web.Put(ctx, "app/kept", `{"metadata":{"managedFields":[{"manager":"kubectl","time":"2026"},{"manager":"x","time":"2025"}]}}`))
 	must(web.Put(ctx, "app/gone", "1"))
-	must(web.Put(ctx, "app/leased", "1", clientv3.WithLease(must(web.Grant(ctx, 2)).ID)))
-	lease := must(web.Leases(ctx)).Leases[0].ID
+	lease := putExpiring(t, web, "app/leased")
 	etcdctl(t, c.Endpoints(), "", slices.Concat(tool.Flags[1:], []string{"del", "app/gone"})...)
 	eventually(t, "the expiry", func() bool { return must(web.Get(ctx, "app/leased")).Count == 0 })
 
@@ -186,6 +184,7 @@ func TestEveryWriteHasOneLineAcrossKillsAndCompactions(t *testing.T) {
 	t.Parallel()
 	a, ctx := startAudited(t, 3), deadline(t)
 	stop, writers, acknowledged := make(chan struct{}), sync.WaitGroup{}, sync.Map{}
+	var writes atomic.Int64
 	for _, endpoint := range a.Endpoints() {
 		client := newClient(t, endpoint)
 		writers.Go(func() {
@@ -195,23 +194,23 @@ func TestEveryWriteHasOneLineAcrossKillsAndCompactions(t *testing.T) {
 					return
 				default:
 				}
-				ctx, cancel := context.WithTimeout(ctx, time.Second)
 				if put, err := client.Put(ctx, fmt.Sprint("k", n%3), "v"); err == nil {
 					acknowledged.Store(put.Header.Revision, fmt.Sprint("k", n%3))
+					writes.Add(1)
 					if n%20 == 0 {
 						_, _ = client.Compact(ctx, put.Header.Revision)
 					}
 				} else {
 					expect(t, "a write fails for its origin", strings.Contains(err.Error(), "audit"), false)
 				}
-				cancel()
 			}
 		})
 	}
 	// Some writes are under way while auditing is enabled.
 	must(a.Do("audit", "enable"))
 	for round := range 6 {
-		time.Sleep(300 * time.Millisecond)
+		wanted := writes.Load() + 60
+		eventually(t, "writes", func() bool { return writes.Load() >= wanted })
 		a.Members[round%3].Kill()
 		a.restart(round % 3)
 	}
@@ -246,16 +245,15 @@ func TestUnwritableAuditLogIsReportedAndLosesNothing(t *testing.T) {
 	must(a.Do("audit", "enable"))
 	must(client.Put(ctx, "a", "1"))
 	must(client.Delete(ctx, "a"))
-	must(client.Compact(ctx, must(client.Put(ctx, "last", "1")).Header.Revision))
+	_, err := client.Compact(ctx, must(client.Put(ctx, "last", "1")).Header.Revision, clientv3.WithCompactPhysical())
+	fails(t, err, "compaction waits for the audit log")
 	eventually(t, "a finding", func() bool {
 		screen, _ := a.Do("status")
 		return strings.Contains(screen, "The audit log of m0 fails")
 	})
-	_, err := a.Do("audit", "status")
+	_, err = a.Do("audit", "status")
 	contains(t, fmt.Sprint(err), "cannot write")
-	contains(t, page(t, a.Endpoints()[0]+"/metrics"), "orrery_audit_log_failing 1")
-	// Time for a compaction that does not wait.
-	time.Sleep(time.Second)
+	contains(t, page(t, a.Endpoints()[0]+"/metrics"), "orrery_audit_log_failing 1", "etcd_debugging_mvcc_db_compaction_last 0\n")
 	check(t, os.Remove(dir))
 	a.caughtUp(a.Members[0], "last")
 	a.logs("changes", `"put":\["a"\]`, `"deleted":\["a"\]`)

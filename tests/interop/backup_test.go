@@ -85,11 +85,21 @@ func hashOf(t *testing.T, client *clientv3.Client, revision int64) uint32 {
 	return must(client.HashKV(deadline(t), client.Endpoints()[0], revision)).Hash
 }
 
-// instant is a time that no write is near.
-func instant() string {
-	time.Sleep(time.Second)
-	defer time.Sleep(10 * time.Millisecond)
-	return time.Now().UTC().Format(time.RFC3339Nano)
+// instant returns a time between the writes before and after the call, once the leader's clock is confirmed.
+func (b *backedUp) instant() (at string) {
+	// The leader rounds its timestamps up to a millisecond.
+	const gap = 10 * time.Millisecond
+	succeeds(b.t, "a time that the log covers", func() error {
+		// The deletion gets a timestamp, and makes no revision.
+		must(b.client.Delete(deadline(b.t), "none"))
+		time.Sleep(gap)
+		at = time.Now().UTC().Format(time.RFC3339Nano)
+		time.Sleep(gap)
+		must(b.client.Delete(deadline(b.t), "none"))
+		_, err := b.Tool().Do("diff", "--prefix=none", "--from="+at)
+		return err
+	})
+	return at
 }
 
 func TestAnyMomentIsRestoredAfterLeadersHaveChangedAndAllIsLost(t *testing.T) {
@@ -99,7 +109,7 @@ func TestAnyMomentIsRestoredAfterLeadersHaveChangedAndAllIsLost(t *testing.T) {
 	lease := must(b.client.Grant(ctx, 600))
 	must(b.client.Put(ctx, "leased", "v", clientv3.WithLease(lease.ID)))
 	must(b.client.UserAdd(ctx, "ann", "secret"))
-	early, then := b.fill("a/", 60, 3000), instant()
+	early, then := b.fill("a/", 60, 3000), b.instant()
 	b.fill("b/", 40, 3000)
 	leader := b.leader()
 	b.Members[leader].Kill()
@@ -161,7 +171,7 @@ func TestAnObjectStoreThatFailsAndLiesCostsNoWrite(t *testing.T) {
 			}
 			b.shipped()
 			expect(t, "the hash", hashOf(t, b.restored(1, "--bump-revision=0"), 0), hashOf(t, b.client, 0))
-			expect(t, "lines", b.Members[0].Logged(`"is-new":true`), 1)
+			expect(t, "lines", strings.Count(finalLog(b.Members[0]), `"is-new":true`), 1)
 			expect(t, "objects that were written twice", store.Overwritten.Load(), int64(0))
 		})
 	}
@@ -188,7 +198,7 @@ func TestATrialFindsDamageAndOnlyWhatIsTooOldIsDeleted(t *testing.T) {
 	parts := func() []string { return must(filepath.Glob(dir + "/*/*/parts/*/*")) }
 	first := parts()[0]
 	check(t, os.WriteFile(first, []byte("rotten"), 0o600))
-	eventually(t, "the trial fails", func() bool { return b.Members[0].Logged("backup restore test failed") > 0 })
+	logs(t, b.Members[0], "backup restore test failed")
 	tried()
 	eventually(t, "the old checkpoint is gone", func() bool { return len(parts()) == 1 && parts()[0] != first })
 	expect(t, "the hash", hashOf(t, b.restored(1, "--bump-revision=0"), 0), hashOf(t, b.client, 0))

@@ -93,7 +93,7 @@ func TestMutexLetsOneInAtATime(t *testing.T) {
 	for at := range holders {
 		client := newClient(t, c.Endpoints()[at%3])
 		everybody.Go(func() {
-			session, err := concurrency.NewSession(client, concurrency.WithTTL(10))
+			session, err := concurrency.NewSession(client, concurrency.WithTTL(longTTL))
 			if err != nil {
 				t.Error(err)
 				return
@@ -127,7 +127,7 @@ func TestElectionPassesOnWhenTheLeaderResigns(t *testing.T) {
 	t.Parallel()
 	ctx, c := deadline(t), startCluster(t, 3)
 	campaign := func(name, endpoint string) *concurrency.Election {
-		session, err := concurrency.NewSession(newClient(t, endpoint), concurrency.WithTTL(10))
+		session, err := concurrency.NewSession(newClient(t, endpoint), concurrency.WithTTL(longTTL))
 		check(t, err)
 		election := concurrency.NewElection(session, "election")
 		check(t, election.Campaign(ctx, name))
@@ -241,13 +241,12 @@ func TestWatchResumesWhenItsMemberDies(t *testing.T) {
 
 func TestLeaseIsKeptAliveAcrossALeaderChange(t *testing.T) {
 	t.Parallel()
-	const ttl = 10
 	ctx, c := deadline(t), startCluster(t, 3)
-	leader := c.leader()
 	client := newClient(t, c.Endpoints()...)
-	kept, err := client.Grant(ctx, ttl)
+	kept, err := client.Grant(ctx, renewedTTL)
 	check(t, err)
-	left, err := client.Grant(ctx, ttl)
+	// Without renewals, the first lease would end well before this one.
+	left, err := client.Grant(ctx, renewedTTL+8)
 	check(t, err)
 	_, err = client.Put(ctx, "lease/kept", "", clientv3.WithLease(kept.ID))
 	check(t, err)
@@ -255,28 +254,24 @@ func TestLeaseIsKeptAliveAcrossALeaderChange(t *testing.T) {
 	check(t, err)
 	answers, err := client.KeepAlive(ctx, kept.ID)
 	check(t, err)
-	expect(t, "granted", (<-answers).TTL, int64(ttl))
-
-	c.Members[leader].Kill()
-	killed := time.Now()
-	for time.Since(killed) < 2*ttl*time.Second {
-		select {
-		case answer, open := <-answers:
-			if !open {
-				t.Fatal("the lease was lost")
-			}
-			expect(t, "renewed", answer.TTL, int64(ttl))
-		case <-time.After(2 * ttl * time.Second):
-			t.Fatal("no renewal")
-		}
+	renewal := func() (term uint64) {
+		answer, open := <-answers
+		expect(t, "the lease is lost", !open, false)
+		expect(t, "renewed", answer.TTL, int64(renewedTTL))
+		return answer.RaftTerm
 	}
-	found, err := client.Get(ctx, "lease/kept")
-	check(t, err)
-	expect(t, "keys of the lease that was kept", len(found.Kvs), 1)
+	before := renewal()
+
+	c.Members[c.leader()].Kill()
+	eventually(t, "a renewal under the next leader", func() bool { return renewal() > before })
 	eventually(t, "the other lease runs out", func() bool {
 		found, err := client.Get(ctx, "lease/left")
 		return err == nil && len(found.Kvs) == 0
 	})
+	for range len(answers) + 1 {
+		renewal()
+	}
+	expect(t, "keys of the lease that was kept", must(client.Get(ctx, "lease/kept")).Count, int64(1))
 	_, err = client.Revoke(ctx, kept.ID)
 	check(t, err)
 	_, err = client.Revoke(ctx, kept.ID)

@@ -9,7 +9,6 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 )
 
 // etcdctl runs one command on the endpoints and returns what it prints.
@@ -38,17 +37,17 @@ func command(t *testing.T, endpoints []string, input string, arguments ...string
 	if binary == "" {
 		t.Fatal("ETCDCTL names no etcdctl")
 	}
-	command := exec.Command(binary, arguments...)
-	// By default a user has two seconds to come in, and a command five.
+	command := exec.CommandContext(deadline(t), binary, arguments...)
+	// By default a command has five seconds.
 	command.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS="+strings.Join(endpoints, ","),
-		"ETCDCTL_DIAL_TIMEOUT=60s", "ETCDCTL_COMMAND_TIMEOUT=60s")
+		"ETCDCTL_COMMAND_TIMEOUT="+patience.String())
 	command.Stdin = strings.NewReader(input)
 	return command
 }
 
 func TestEtcdctlCommands(t *testing.T) {
 	t.Parallel()
-	c := startCluster(t, 3)
+	c := startCluster(t, 3, steady)
 	at := c.Endpoints()
 	ctl := func(want string, arguments ...string) string {
 		t.Helper()
@@ -73,11 +72,11 @@ func TestEtcdctlCommands(t *testing.T) {
 		t.Fatalf("txn printed\n%s", output)
 	}
 
-	grant := ctl(`^lease [0-9a-f]+ granted with TTL\(60s\)\n$`, "lease", "grant", "60")
+	grant := ctl(`^lease [0-9a-f]+ granted with TTL\(600s\)\n$`, "lease", "grant", "600")
 	lease := strings.Fields(grant)[1]
 	ctl(`^OK\n$`, "put", "ctl/leased", "1", "--lease="+lease)
-	ctl(`keepalived with TTL\(60\)`, "lease", "keep-alive", "--once", lease)
-	ctl(`granted with TTL\(60s\), remaining\(\d+s\), attached keys\(\[ctl/leased\]\)`,
+	ctl(`keepalived with TTL\(600\)`, "lease", "keep-alive", "--once", lease)
+	ctl(`granted with TTL\(600s\), remaining\(\d+s\), attached keys\(\[ctl/leased\]\)`,
 		"lease", "timetolive", "--keys", lease)
 	ctl(lease, "lease", "list")
 	ctl(`revoked`, "lease", "revoke", lease)
@@ -102,14 +101,15 @@ func TestEtcdctlCommands(t *testing.T) {
 
 	revision := statuses[0].Status.Header.Revision
 	ctl(fmt.Sprintf(`^compacted revision %d\n$`, revision), "compaction", fmt.Sprint(revision))
-	var hashes []struct{ HashKV struct{ Hash uint32 } }
-	hashed := ctl(`HashKV`, "endpoint", "hashkv", "--cluster", "--rev", fmt.Sprint(revision), "-w", "json")
-	check(t, json.Unmarshal([]byte(hashed), &hashes))
-	expect(t, "hashes", len(hashes), 3)
-	for _, member := range hashes {
-		expect(t, "hash", member.HashKV.Hash, hashes[0].HashKV.Hash)
-	}
-	ctl(`inside`, "lock", "ctl/lock", "echo", "inside")
+	// The other members apply the compaction later.
+	eventually(t, "equal hashes", func() bool {
+		var hashes []struct{ HashKV struct{ Hash uint32 } }
+		hashed := ctl(`HashKV`, "endpoint", "hashkv", "--cluster", "--rev", fmt.Sprint(revision), "-w", "json")
+		check(t, json.Unmarshal([]byte(hashed), &hashes))
+		expect(t, "hashes", len(hashes), 3)
+		return hashes[0] == hashes[1] && hashes[1] == hashes[2]
+	})
+	ctl(`inside`, "lock", "--ttl=600", "ctl/lock", "echo", "inside")
 }
 
 func TestEtcdctlWatch(t *testing.T) {
@@ -124,22 +124,12 @@ func TestEtcdctlWatch(t *testing.T) {
 		watch.Process.Kill()
 		watch.Wait()
 	}()
-	lines := make(chan string)
-	go func() {
-		for scanner := bufio.NewScanner(output); scanner.Scan(); {
-			lines <- scanner.Text()
-		}
-		close(lines)
-	}()
+	lines := bufio.NewScanner(output)
 	next := func(want ...string) {
 		t.Helper()
 		for _, line := range want {
-			select {
-			case got := <-lines:
-				expect(t, "line", got, line)
-			case <-time.After(testDeadline):
-				t.Fatalf("no line %q", line)
-			}
+			expect(t, "there is a line for "+line, lines.Scan(), true)
+			expect(t, "line", lines.Text(), line)
 		}
 	}
 	next("PUT", "watch/a", "1")

@@ -21,9 +21,6 @@ import (
 	"orrery.invalid/tests/members"
 )
 
-// A stop that waited for a lock would take as long as its lease.
-const stopDeadline = 20 * time.Second
-
 // caller is a connection to one member, for the services that clientv3 does not call.
 type caller struct {
 	lock     lpb.LockClient
@@ -168,10 +165,16 @@ func TestAClientThatGoesAwayLeavesTheQueue(t *testing.T) {
 	expect(t, "code", status.Code((<-waiting).err), codes.Canceled)
 	first.waitKeys(t, ctx, 1)
 
-	hurried, stop := context.WithTimeout(ctx, 300*time.Millisecond)
-	defer stop()
-	_, err = first.lock.Lock(hurried, lockRequest(first.grant(t, ctx)))
-	expect(t, "code", status.Code(err), codes.DeadlineExceeded)
+	revision := func() int64 { return must(first.kv.Range(ctx, &pb.RangeRequest{Key: held.Key})).Header.Revision }
+	before := revision()
+	eventually(t, "a call joins the queue before its deadline", func() bool {
+		request := lockRequest(first.grant(t, ctx))
+		hurried, stop := context.WithTimeout(ctx, 300*time.Millisecond)
+		defer stop()
+		_, err := first.lock.Lock(hurried, request)
+		expect(t, "code", status.Code(err), codes.DeadlineExceeded)
+		return revision() > before
+	})
 	first.waitKeys(t, ctx, 1)
 
 	gone := callMember(t, c.Members[0])
@@ -207,16 +210,14 @@ func TestAStopEndsTheCallsThatWait(t *testing.T) {
 	check(t, err)
 	other.waitKeys(t, ctx, 2)
 
-	begun := time.Now()
 	process := c.Members[0].Process
 	process.Send(syscall.SIGTERM)
 	expect(t, "code of the lock", status.Code((<-waiting).err), codes.Unavailable)
 	_, err = observer.Recv()
 	expect(t, "code of the observer", status.Code(err), codes.Unavailable)
-	<-process.Ended()
-	if took := time.Since(begun); took > stopDeadline {
-		t.Fatalf("the stop took %v", took)
-	}
+	// A stop that waited for the lock would take as long as its lease, or be aborted.
+	eventually(t, "the stop", func() bool { return !process.Running() })
+	expect(t, "the exit status", process.Command.ProcessState.ExitCode(), 0)
 	other.waitKeys(t, ctx, 1)
 	_, err = other.lock.Unlock(ctx, &lpb.UnlockRequest{Key: held.Key})
 	check(t, err)

@@ -62,7 +62,7 @@ func TestThePastIsShownAndBroughtBackFromHistoryAndFromTheBackup(t *testing.T) {
 	for _, key := range others {
 		put(key, "before")
 	}
-	then := instant()
+	then := b.instant()
 	tool, withBackup := b.Tool(), b.Tool(b.from...)
 	mishap := func() {
 		put("pods/shop/web", pod("web:2"))

@@ -16,6 +16,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -176,13 +177,13 @@ func TestAUserDoesWhatItMayOnASecureCluster(t *testing.T) {
 		value := string(txn.Responses[2].GetResponseRange().Kvs[0].Value)
 		expect(t, "value", value, "3")
 
-		granted, err := app.Grant(ctx, 60)
+		granted, err := app.Grant(ctx, longTTL)
 		check(t, err)
 		_, err = app.Put(ctx, "app/leased", "", clientv3.WithLease(granted.ID))
 		check(t, err)
 		answers, err := app.KeepAlive(ctx, granted.ID)
 		check(t, err)
-		expect(t, "renewed", (<-answers).TTL, int64(60))
+		expect(t, "renewed", (<-answers).TTL, int64(longTTL))
 		left, err := app.TimeToLive(ctx, granted.ID, clientv3.WithAttachedKeys())
 		check(t, err)
 		expect(t, "keys", len(left.Keys), 1)
@@ -217,7 +218,7 @@ func TestLocksAndElectionsOfAUserOnASecureCluster(t *testing.T) {
 			// The stream on which it then waits for the others.
 			created, _ := s.watch(ctx, app, "app/")
 			check(t, created.Err())
-			session, err := concurrency.NewSession(app, concurrency.WithTTL(10))
+			session, err := concurrency.NewSession(app, concurrency.WithTTL(longTTL))
 			check(t, err)
 			t.Cleanup(func() { session.Close() })
 			return session
@@ -252,7 +253,7 @@ func TestAUserIsDeniedWhatItMayNot(t *testing.T) {
 	onEach(t, func(t *testing.T, binary string) {
 		s := startSecure(t, binary, steady)
 		ctx, app := deadline(t), s.as(t, "app")
-		rooted, err := s.root.Grant(ctx, 60)
+		rooted, err := s.root.Grant(ctx, longTTL)
 		check(t, err)
 		_, err = s.root.Put(ctx, "other/a", "root's", clientv3.WithLease(rooted.ID))
 		check(t, err)
@@ -341,13 +342,13 @@ func TestWhoComesIn(t *testing.T) {
 		ctx := deadline(t)
 		_, err := clientv3.New(clientv3.Config{
 			Endpoints: s.Endpoints(), TLS: s.TLS, Username: "app", Password: "wrong",
-			DialTimeout: 30 * time.Second,
+			DialTimeout: patience,
 		})
 		wrong := "InvalidArgument: etcdserver: authentication failed, invalid user ID or password"
 		expect(t, "a wrong password", said(err), wrong)
 		_, err = clientv3.New(clientv3.Config{
 			Endpoints: s.Endpoints(), TLS: s.TLS, Username: "nobody", Password: "wrong",
-			DialTimeout: 30 * time.Second,
+			DialTimeout: patience,
 		})
 		expect(t, "an unknown user", said(err), wrong)
 
@@ -381,18 +382,15 @@ func TestWhoComesIn(t *testing.T) {
 			if shown != nil {
 				shown.RootCAs = s.authority.Trusting().RootCAs
 			}
-			short, cancel := context.WithTimeout(ctx, time.Second)
 			client := newClientWith(t, clientv3.Config{
 				Endpoints: []string{strings.Replace(s.Endpoints()[0], "https", map[bool]string{
 					true: "http", false: "https",
 				}[shown == nil], 1)},
 				TLS: shown,
 			})
-			_, err := client.Put(short, "app/a", "")
-			if err == nil {
-				t.Errorf("%s: came in", what)
-			}
-			cancel()
+			// Unlike clientv3's, this call fails as soon as its connection is rejected.
+			_, err := pb.NewKVClient(client.ActiveConnection()).Put(ctx, &pb.PutRequest{Key: []byte("app/a")})
+			expect(t, what, status.Code(err), codes.Unavailable)
 		}
 	})
 }
@@ -414,27 +412,51 @@ func TestTokensEndAndClientsComeInAnew(t *testing.T) {
 	}
 }
 
+// withFreshToken requires that a call succeeds which logs in and uses its token. It makes the call again only if
+// that took so long that the token may have ended.
+func withFreshToken(t *testing.T, call func() error) {
+	t.Helper()
+	var err error
+	eventually(t, "a call within the token's TTL", func() bool {
+		start := time.Now()
+		err = call()
+		// The end of a signed token is rounded down to a second.
+		return err == nil || time.Since(start) < (tokenTTL-1)*time.Second
+	})
+	check(t, err)
+}
+
 func tokensEnd(t *testing.T, s secure) {
 	ctx, app := deadline(t), s.as(t, "app")
-	created, watch := s.watch(ctx, app, "app/", clientv3.WithPrefix())
-	check(t, created.Err())
-	lease, err := app.Grant(ctx, 12)
+	open := func(ctx context.Context, key string, option clientv3.OpOption) (watch clientv3.WatchChan) {
+		withFreshToken(t, func() error {
+			var created clientv3.WatchResponse
+			created, watch = s.watch(ctx, app, key, option)
+			return created.Err()
+		})
+		return watch
+	}
+	watch := open(ctx, "app/", clientv3.WithPrefix())
+	lease, err := app.Grant(ctx, renewedTTL)
 	check(t, err)
 	answers, err := app.KeepAlive(ctx, lease.ID)
 	check(t, err)
 	<-answers
 	// Presented as it is, the way that a client without a name keeps it.
-	answer, err := app.Authenticate(ctx, "app", password("app"))
-	check(t, err)
+	var token string
 	raw := pb.NewKVClient(s.with(t, s.TLS).ActiveConnection())
-	get := func() string {
-		_, err := raw.Range(withToken(ctx, answer.Token), &pb.RangeRequest{Key: []byte("app/a")})
-		return said(err)
+	get := func() error {
+		_, err := raw.Range(withToken(ctx, token), &pb.RangeRequest{Key: []byte("app/a")})
+		return err
 	}
-	expect(t, "a token", get(), "")
+	withFreshToken(t, func() error {
+		token = must(app.Authenticate(ctx, "app", password("app"))).Token
+		return get()
+	})
 
 	for round := range 2 {
-		time.Sleep((tokenTTL + 2) * time.Second)
+		// Each use renews a simple token, so its end cannot be polled for. etcd removes such tokens once a second.
+		time.Sleep(2 * tokenTTL * time.Second)
 		key := fmt.Sprint("app/", round)
 		put, err := app.Put(ctx, key, "")
 		check(t, err)
@@ -449,16 +471,15 @@ func tokensEnd(t *testing.T, s secure) {
 		expect(t, "one more watch", fmt.Sprint(refused.Err()), words)
 		// clientv3 opens another stream where the metadata is another.
 		other := metadata.AppendToOutgoingContext(ctx, "stream", key)
-		created, again := s.watch(other, app, key, clientv3.WithRev(put.Header.Revision))
-		check(t, created.Err())
+		again := open(other, key, clientv3.WithRev(put.Header.Revision))
 		expect(t, "heard again", string((<-again).Events[0].Kv.Key), key)
 	}
-	expect(t, "an old token", get(), ended)
-	for range 2 {
-		renewed, open := <-answers
-		expect(t, "the lease is kept", open && renewed.TTL == 12, true)
+	expect(t, "an old token", said(get()), ended)
+	// The last of these renewals comes more than the lease's TTL after the end of the stream's first token.
+	for range len(answers) + 1 {
+		renewed, isOpen := <-answers
+		expect(t, "the lease is kept", isOpen && renewed.TTL == renewedTTL, true)
 	}
-	time.Sleep(2 * tokenTTL * time.Second)
 	found, err := app.TimeToLive(ctx, lease.ID)
 	check(t, err)
 	expect(t, "the lease is there", found.TTL > 0, true)

@@ -1,12 +1,13 @@
 package interop
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"fmt"
+	"io"
 	"net"
+	"net/http"
 	"net/url"
 	"strings"
 	"testing"
@@ -201,43 +202,47 @@ func TestPeerURIDecidesWhoMayJoin(t *testing.T) {
 	expect(t, "members", len(must(admin.MemberList(deadline(t))).Members), 2)
 }
 
-// outlives returns whether a connection whose certificate has expired and was not renewed still serves a watch.
-func outlives(t *testing.T, flags ...string) bool {
+// reports waits until a member's metrics have this line.
+func (s spiffeCluster) reports(m *members.Member, line string) {
+	s.t.Helper()
+	client := http.Client{Transport: &http.Transport{TLSClientConfig: s.TLS, DisableKeepAlives: true}}
+	eventually(s.t, m.Name+" reports "+line, func() bool {
+		response := must(client.Get(m.URL() + "/metrics"))
+		defer response.Body.Close()
+		return strings.Contains(string(must(io.ReadAll(response.Body))), "\n"+line+"\n")
+	})
+}
+
+// watchPastExpiry returns a watch of the key "a", once the certificate of its connection has expired.
+func watchPastExpiry(t *testing.T, flags ...string) (spiffeCluster, clientv3.WatchChan) {
 	s := prepareSPIFFE(t, 1)
 	check(t, s.Start(flags...))
 	end := time.Now().Add(10 * time.Second)
-	ctx := deadline(t)
-	events := s.client(s.config(s.issue("shop", x509.Certificate{NotAfter: end}, shopID))).Watch(ctx, "a", clientv3.WithCreatedNotify())
+	events := s.client(s.config(s.issue("shop", x509.Certificate{NotAfter: end}, shopID))).Watch(deadline(t), "a", clientv3.WithCreatedNotify())
 	expect(t, "the watch is created", (<-events).Created, true)
 	time.Sleep(time.Until(end.Add(2 * time.Second)))
-	if len(flags) > 0 {
-		eventually(t, "a rejected reconnect", func() bool { return s.Members[0].Logged("certificate has expired") > 0 })
-		time.Sleep(2 * time.Second)
-	}
-	must(s.client(s.TLS).Put(ctx, "a", "1"))
-	wait := patience
-	if len(flags) > 0 {
-		wait = time.Second
-	}
-	select {
-	case <-events:
-		return true
-	case <-time.After(wait):
-	}
-	// With a new certificate, the client resumes its watch.
-	s.issue("shop", x509.Certificate{}, shopID)
-	expect(t, "events after the renewal", len((<-events).Events), 1)
-	return false
+	return s, events
 }
 
 func TestConnectionOutlivesItsCertificateByDefault(t *testing.T) {
 	t.Parallel()
-	expect(t, "the watch continues", outlives(t), true)
+	s, events := watchPastExpiry(t)
+	must(s.client(s.TLS).Put(deadline(t), "a", "1"))
+	expect(t, "events", len((<-events).Events), 1)
 }
 
 func TestConnectionEndsWithItsCertificate(t *testing.T) {
 	t.Parallel()
-	expect(t, "the watch continues", outlives(t, "--close-on-cert-expiry"), false)
+	s, events := watchPastExpiry(t, "--close-on-cert-expiry")
+	logs(t, s.Members[0], "certificate has expired")
+	const noWatch = "etcd_debugging_mvcc_watch_stream_total 0"
+	s.reports(s.Members[0], noWatch)
+	must(s.client(s.TLS).Put(deadline(t), "a", "1"))
+	s.reports(s.Members[0], noWatch)
+	expect(t, "responses before the renewal", len(events), 0)
+	// With a new certificate, the client resumes its watch.
+	s.issue("shop", x509.Certificate{}, shopID)
+	expect(t, "events after the renewal", len((<-events).Events), 1)
 }
 
 func TestPeerIsCutOffUnlessItsCertificateIsRenewed(t *testing.T) {
@@ -258,8 +263,6 @@ func TestPeerIsCutOffUnlessItsCertificateIsRenewed(t *testing.T) {
 	}
 	first, last := at(0), at(2)
 	put := func(value string) bool {
-		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
-		defer cancel()
 		_, err := first.Put(ctx, "a", value)
 		return err == nil
 	}
@@ -269,8 +272,11 @@ func TestPeerIsCutOffUnlessItsCertificateIsRenewed(t *testing.T) {
 	eventually(t, "a write before the expiry", func() bool { return put("before") })
 	must(last.Get(ctx, "a"))
 	time.Sleep(time.Until(end.Add(2 * time.Second)))
+	// A member that has lost its leader receives no entries.
+	const noLeader = "etcd_server_has_leader 0"
+	s.reports(s.Members[2], noLeader)
 	eventually(t, "a write after the expiry", func() bool { return put("after") })
-	time.Sleep(time.Second)
+	s.reports(s.Members[2], noLeader)
 	expect(t, "the expired member has the write", isCurrent(), false)
 	renew(2, time.Time{})
 	eventually(t, "the renewed member catches up", isCurrent)
