@@ -116,11 +116,11 @@ func TestLeasesAndCompactionsReachBothSidesOfAPrefix(t *testing.T) {
 	w.order("cutover", "--quiet-for=0s")
 	here, there, ctx := newClient(t, w.Endpoints()...), newClient(t, old.Endpoints()...), deadline(t)
 	count := func() int64 { return must(here.Get(ctx, "kind/held")).Count + must(there.Get(ctx, "held")).Count }
-	lease := must(here.Grant(ctx, 5)).ID
+	lease := must(here.Grant(ctx, renewedTTL)).ID
 	must(here.KeepAlive(ctx, lease))
 	first := must(here.Put(ctx, "kind/held", "v", clientv3.WithLease(lease))).Header.Revision
 	must(here.Put(ctx, "held", "v", clientv3.WithLease(lease)))
-	must(here.Put(ctx, "brief", "v", clientv3.WithLease(must(there.Grant(ctx, 7)).ID)))
+	must(here.Put(ctx, "brief", "v", clientv3.WithLease(must(there.Grant(ctx, renewedTTL+2)).ID)))
 	eventually(t, "a longer lease ends", func() bool { return must(here.Get(ctx, "brief")).Count == 0 })
 	expect(t, "keys of a lease that is held", count(), int64(2))
 	must(here.Revoke(ctx, lease))

@@ -1,13 +1,14 @@
 package interop
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
 
@@ -117,11 +118,9 @@ func TestAStandbyCatchesUpOverCompactionsCutsAndRestarts(t *testing.T) {
 	floor := write(2)
 	must(client.Compact(ctx, floor, clientv3.WithCompactPhysical()))
 	expect(t, "keys while it is cut off", count(clientv3.WithSerializable()), int64(29))
-	short, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	if _, err := here.Get(short, "last"); err == nil {
-		t.Fatal("a strong read without the source")
-	}
+	// clientv3 would repeat the call.
+	_, err := connectTo(t, w.Members[0]).kv.Range(ctx, &pb.RangeRequest{Key: []byte("last")})
+	expect(t, "a strong read without the source", status.Code(err), codes.Unavailable)
 	w.until("offline", hasStatus("Offline"))
 	link.Cut(false)
 	reached := func(revision int64) {

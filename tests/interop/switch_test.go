@@ -4,11 +4,13 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -66,7 +68,7 @@ func (l *load) addWriters(count int, value string) {
 }
 
 func (l *load) write(key, value string) {
-	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	put, err := l.client.Put(ctx, key, value)
 	var read *clientv3.GetResponse
@@ -125,7 +127,7 @@ func TestNoRequestFailsInASwitch(t *testing.T) {
 	old, w := startClusterOf(t, etcd(t), 3, steady), startWatcher(t, 3, steady)
 	w.standBy(sourceAt(old.Endpoints()...))
 	l, ctx := startLoad(t, w.Endpoints()), deadline(t)
-	held := must(l.client.Grant(ctx, 10)).ID
+	held := must(l.client.Grant(ctx, renewedTTL)).ID
 	must(l.client.Put(ctx, "held", "v", clientv3.WithLease(held)))
 	renewals := must(l.client.KeepAlive(ctx, held))
 	go func() {
@@ -181,19 +183,36 @@ func TestAStandbyTakesOverTheSourcesAddress(t *testing.T) {
 func TestARollbackHoldsBackClientsThatOutrunTheSource(t *testing.T) {
 	t.Parallel()
 	old, w := startEtcd(t), startWatcher(t, 1)
-	// So far away, it takes 2.5 MiB of revisions a second at most.
-	link := startRelay(t, old.Members[0].Client.Address(), 50*time.Millisecond)
+	const lifted = "aborted cutover or rollback"
+	// Until a fence is lifted, a write precedes each piece that crosses the link. So the source stays behind, however
+	// slow the machine is.
+	var ahead atomic.Pointer[load]
+	writeAhead := func() {
+		if l := ahead.Load(); l != nil && w.Members[0].Logged(lifted) == 0 {
+			l.write(fmt.Sprint("load/ahead/", rand.Uint64()), "v")
+		}
+	}
+	link := must(members.StartRelay(old.Members[0].Client.Address(), members.RelayOptions{
+		// So far away, it takes 2.5 MiB of revisions a second at most.
+		Delay: 50 * time.Millisecond,
+		Admit: func(net.Conn) (func(), bool) { return writeAhead, true },
+	}))
+	t.Cleanup(link.Close)
 	w.standBy(sourceAt(link.Address()))
 	w.order("cutover", "--quiet-for=0s")
 	l := startLoad(t, w.Endpoints())
+	ahead.Store(l)
+	defer ahead.Store(nil)
+	w.order("rollback")
+	logs(t, w.Members[0], lifted)
+
+	// A rollback must also end while clients write more than the link carries.
+	w.order("cutover", "--quiet-for=0s")
 	l.addWriters(4, strings.Repeat("v", 16<<10))
 	for range 10 {
 		l.goesOn()
 	}
 	w.order("rollback")
-	if w.Members[0].Logged("aborted cutover or rollback") == 0 {
-		t.Error("the first fence was enough: the clients have not outrun the source")
-	}
 	l.goesOn()
 	l.finish()
 	expect(t, "failures", fmt.Sprint(l.failures), "[]")
@@ -204,15 +223,17 @@ func TestCutoverNamesWhoWritesPastIt(t *testing.T) {
 	old, w := startEtcd(t), startWatcher(t, 1)
 	w.standBy(sourceAt(old.Endpoints()...))
 	through, ctx := newClient(t, w.Endpoints()...), deadline(t)
+	// Each check must begin within this time of the write that it is about.
+	const quietFor = "--quiet-for=15s"
 	// Neither a write through it nor the end of a lease is anybody else's.
-	must(through.Put(ctx, "brief", "v", clientv3.WithLease(must(through.Grant(ctx, 2)).ID)))
+	putExpiring(t, through, "brief")
 	eventually(t, "the lease ends", func() bool { return must(through.Get(ctx, "brief")).Count == 0 })
-	expect(t, "steps", len(w.order("cutover", "--quiet-for=4s", "--dry-run").Steps), 4)
+	expect(t, "steps", len(w.order("cutover", quietFor, "--dry-run").Steps), 4)
 
 	etcdctl(t, old.Endpoints(), "", "put", "/registry/masterleases/192.0.2.7", "v")
 	// It changes nothing, and its answer has the stranger's revision.
 	must(through.Delete(ctx, "missing"))
-	w.refuses("the API server at 192.0.2.7 writes to old directly", "cutover", "--quiet-for=4s")
+	w.refuses("the API server at 192.0.2.7 writes to old directly", "cutover", quietFor)
 	must(through.Put(ctx, "afterwards", "v"))
 	expect(t, "the state", w.order("show").Standby.State, "Standby")
 }
@@ -222,7 +243,7 @@ func TestLeasesAndLargeRevisionsKeepTheSourceInStep(t *testing.T) {
 	old, w := startEtcd(t), startWatcher(t, 1)
 	w.standBy(sourceAt(old.Endpoints()...))
 	client, ctx := newClient(t, w.Endpoints()...), deadline(t)
-	long, brief := must(client.Grant(ctx, 1000)).ID, must(client.Grant(ctx, 6)).ID
+	long, brief := must(client.Grant(ctx, 1000)).ID, must(client.Grant(ctx, renewedTTL)).ID
 	for part := range 6 {
 		var puts []clientv3.Op
 		for n := range 100 {
@@ -253,7 +274,7 @@ func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
 	w.standBy(sourceAt(link.Address()))
 	client, there, ctx := newClient(t, w.Endpoints()...), newClient(t, old.Endpoints()...), deadline(t)
 	w.order("cutover", "--quiet-for=0s")
-	lease := must(client.Grant(ctx, 5)).ID
+	lease := must(client.Grant(ctx, renewedTTL)).ID
 	must(client.KeepAlive(ctx, lease))
 	must(client.Put(ctx, "held", "v", clientv3.WithLease(lease)))
 	has := func(count int64) func() bool {
@@ -282,7 +303,7 @@ func TestASourceThatIsOutOfStepIsBuiltAnewByAProgram(t *testing.T) {
 cd "$(dirname "$0")"
 mkdir tried 2>/dev/null && { echo "no way to $ORRERY_SOURCE_ENDPOINTS" >&2; exit 3; }
 cp "$1" part && mv part ours.db
-for n in $(seq 600); do [ -e ours.db ] || exit 0; sleep 0.1; done
+for n in $(seq 3000); do [ -e ours.db ] || exit 0; sleep 0.1; done
 `), 0o700))
 	old, w := startOutOfStep(t, "--rebuild-source-with="+program)
 	w.until("it has failed", func(r members.Report) bool {
@@ -329,7 +350,8 @@ func TestAWriteThatMissesTheFenceIsNotLost(t *testing.T) {
 
 func losesALateWrite(t *testing.T, failpoints string) bool {
 	old, w := startEtcd(t), startBrokenWatcher(t, 3, failpoints, steady)
-	link := startRelay(t, old.Members[0].Client.Address(), 0)
+	const value = "the value of the late write"
+	link, hasWrite := startTap(t, old.Members[0].Client.Address(), value)
 	w.standBy(sourceAt(link.Address()))
 	follower := w.Members[(w.leader()+1)%3]
 	late, ctx := newClient(t, follower.URL()), deadline(t)
@@ -337,7 +359,8 @@ func losesALateWrite(t *testing.T, failpoints string) bool {
 	// From now on the leader has another way to the source, and the write is held on the old one.
 	deliver := link.Hold()
 	outcome := make(chan error)
-	go func() { _, err := late.Put(ctx, "late", "v"); outcome <- err }()
+	go func() { _, err := late.Put(ctx, "late", value); outcome <- err }()
+	eventually(t, "the write is on its way", hasWrite)
 	w.order("connect", sourceAt(old.Endpoints()...))
 	w.order("cutover", "--quiet-for=0s")
 	deliver()
@@ -370,13 +393,7 @@ func killInSwitches(w *watcher, old *cluster, random *rand.Rand, afterKill func(
 		order := [][]string{{"cutover", "--quiet-for=0s"}, {"rollback"}}[kill%2]
 		killDuring(random, []*cluster{w.cluster, old}[kill/2%2], func() { _, _ = w.Run(append(order, "--name=old")...) })
 		afterKill()
-		var err error
-		for end := time.Now().Add(patience); time.Now().Before(end); {
-			if _, err = w.Run(append(order, "--name=old")...); err == nil {
-				break
-			}
-		}
-		check(w.t, err)
+		succeeds(w.t, order[0], func() error { _, err := w.Run(append(order, "--name=old")...); return err })
 	}
 }
 
