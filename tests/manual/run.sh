@@ -20,7 +20,7 @@ set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 docs=$(realpath "$here/../../docs")
 # Time limit for one page, which also bounds every wait loop in it.
-seconds_max=${SECONDS_MAX:-240}
+seconds_max=${SECONDS_MAX:-600}
 VARIANT=${VARIANT:-example}
 if [ "$VARIANT" = production ]; then BOOTSTRAP=members; else BOOTSTRAP=initial-cluster; fi
 

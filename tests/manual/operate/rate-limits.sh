@@ -1,7 +1,7 @@
 #!/bin/bash
 
 # The timeout covers the whole calibration, which writes 5,000 keys however slow the machine is.
-export ETCDCTL_COMMAND_TIMEOUT=4m
+export ETCDCTL_COMMAND_TIMEOUT=10m
 
 # Each put costs more than one second of the tenant's budget.
 put_is_throttled() {

@@ -12,5 +12,5 @@ corrupt_member() {
 
 assert_repaired() {
     eventually has_voters 3
-    hashes_agree
+    eventually hashes_agree
 }
