@@ -161,7 +161,7 @@ fn execute(args: Args) -> Result<ExitCode> {
         Command::Probe | Command::Run(_) => {}
     }
     let Some(work_dir) = isolate::work_dir() else {
-        let _lock = isolate::lock_machine()?;
+        let _lock = isolate::lock_unless_inherited();
         return isolate::run_inside();
     };
     match args.command {

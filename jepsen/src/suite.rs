@@ -42,7 +42,7 @@ pub struct Paths {
 /// Fails on harness errors.
 pub fn smoke(paths: &Paths, scope: Scope, seed: u64, print: &dyn Fn(&str)) -> Result<ExitCode> {
     let (runs, controls) = (scope.runs(), scope.controls());
-    let _lock = isolate::lock_machine()?;
+    let _lock = isolate::lock_unless_inherited();
     fs::create_dir_all(&paths.runs)?;
     let (start, mut worst) = (Instant::now(), 0);
     for (i, test) in runs.iter().enumerate() {
@@ -124,7 +124,7 @@ pub fn matrix(
     print(&format!("{} of {} cells left", pending.len(), matrix::cells().len()));
     pending.truncate(limit.unwrap_or(usize::MAX));
     matrix::write_index(&paths.results)?;
-    let _lock = isolate::lock_machine()?;
+    let _lock = isolate::lock_unless_inherited();
     let pending = Mutex::new(pending.into_iter());
     let lock = || pending.lock().unwrap_or_else(PoisonError::into_inner);
     let work = || -> Result<i32> {
@@ -160,7 +160,7 @@ pub fn soak(paths: &Paths, hours: f64, print: &dyn Fn(&str)) -> Result<ExitCode>
     let counter = paths.runs.join("soak-segment");
     let (start, mut worst) = (Instant::now(), 0);
     while start.elapsed() < Duration::from_secs_f64(hours * 3600.0) {
-        let _lock = isolate::lock_machine()?;
+        let _lock = isolate::lock_unless_inherited();
         let saved = fs::read_to_string(&counter).unwrap_or_default();
         let segment: u64 = saved.trim().parse().unwrap_or(0);
         let plan = Plan {

@@ -117,16 +117,7 @@ impl Drop for WorkDir {
     }
 }
 
-/// Takes the machine-wide lock that gives benchmarks and fault tests exclusive use of the host.
-///
-/// # Errors
-/// Fails if the lock file cannot be created.
-pub fn lock_machine() -> Result<Option<File>> {
-    if env::var_os(LOCKED_ENV).is_some() {
-        return Ok(None);
-    }
-    let path = env::temp_dir().join("orrery-heavy.lock");
-    let file = File::create(&path).with_context(|| path.display().to_string())?;
-    file.lock()?;
-    Ok(Some(file))
+/// Takes the host-wide lock of benchmarks and fault tests, unless the parent process holds it.
+pub fn lock_unless_inherited() -> Option<File> {
+    env::var_os(LOCKED_ENV).is_none().then(testkit::machine::exclusive)
 }
