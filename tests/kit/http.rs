@@ -41,6 +41,17 @@ pub async fn get(address: SocketAddr, path: &str) -> Response {
     try_get(address, path).await.unwrap_or_else(|error| panic!("GET {path}: {error}"))
 }
 
+/// Returns the sum of all series of a metric.
+///
+/// # Panics
+/// Panics if it has none.
+pub async fn metric(address: SocketAddr, name: &str) -> f64 {
+    let text = get(address, "/metrics").await.body;
+    let series = text.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+    let values = series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap());
+    values.reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("no {name} in {text}"))
+}
+
 /// Like [`get`], for a member whose listener may be absent or replaced.
 ///
 /// # Errors

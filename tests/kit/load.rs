@@ -18,7 +18,7 @@ use tokio::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-use crate::wait::{expect, until};
+use crate::wait::{DEADLINE, expect, until};
 
 /// A period that leaves most of a test machine's CPU time to the test.
 pub const LIGHT: Duration = Duration::from_millis(10);
@@ -26,8 +26,9 @@ pub const LIGHT: Duration = Duration::from_millis(10);
 /// Timeout for one attempt, after which the client moves on from an unresponsive member.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Total time allowed for a request, including retries.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
+/// Time after which the benchmarks count a request as failed. It is still retried until the
+/// [`DEADLINE`], so that tests do not depend on the machine's speed.
+const BENCHMARK_LIMIT: Duration = Duration::from_secs(10);
 
 /// Backoff between attempts, as in clientv3.
 const RETRY_BACKOFF: Duration = Duration::from_millis(25);
@@ -42,8 +43,11 @@ pub struct LoadStats {
     pub retries: u64,
     /// The error of each attempt that a member answered with one.
     pub errors: Vec<String>,
-    /// The final error of each failed request.
+    /// For benchmarks: the error of each request that could not be retried, or was still failing
+    /// after 10 s. Tests use [`LoadStats::assert_all_succeeded`].
     pub failed: Vec<String>,
+    /// The final error of each request that never succeeded.
+    abandoned: Vec<String>,
 }
 
 impl LoadStats {
@@ -51,6 +55,12 @@ impl LoadStats {
     pub fn longest_gap(&self) -> Duration {
         let gaps = self.acknowledged.windows(2).map(|pair| pair[1].1 - pair[0].1);
         gaps.max().unwrap_or_default()
+    }
+
+    /// Asserts that every request succeeded in the end, and had to retry only unavailable members.
+    #[track_caller]
+    pub fn assert_all_succeeded(&self) {
+        assert!(self.abandoned.is_empty(), "requests have failed: {:#?}", self.abandoned);
     }
 
     /// Asserts that `member` has every acknowledged write.
@@ -141,7 +151,7 @@ async fn run_load(
 /// Sends one request, retrying on the next member while it is unavailable.
 async fn send(members: Vec<Client>, number: usize, key: String, stats: Arc<Mutex<LoadStats>>) {
     let is_write = number % 4 != 3;
-    let start = Instant::now();
+    let (start, mut has_failed) = (Instant::now(), false);
     lock(&stats).requests += 1;
     for attempt in number.. {
         let mut client = members[attempt % members.len()].clone();
@@ -156,8 +166,12 @@ async fn send(members: Vec<Client>, number: usize, key: String, stats: Arc<Mutex
             }
             Err(_) => ("timed out".to_owned(), true),
         };
-        if !may_retry || start.elapsed() > REQUEST_DEADLINE {
-            return lock(&stats).failed.push(reason);
+        if !has_failed && (!may_retry || start.elapsed() > BENCHMARK_LIMIT) {
+            has_failed = true;
+            lock(&stats).failed.push(reason.clone());
+        }
+        if !may_retry || start.elapsed() > DEADLINE {
+            return lock(&stats).abandoned.push(reason);
         }
         lock(&stats).retries += 1;
         sleep(RETRY_BACKOFF).await;

@@ -1,42 +1,30 @@
 //! A test cluster of server processes on loopback, which can be started, killed, paused and
 //! restarted.
 
+mod clients;
 mod logs;
 mod process;
 
 use std::{
-    error::Error,
     fs::{self, File},
-    future::poll_fn,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
-    time::Duration,
 };
 
-use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
+use etcd_client::{Certificate, Identity, TlsOptions};
 use nix::sys::{
     signal::Signal,
     wait::{Id, WaitPidFlag, waitid},
 };
 use tempfile::TempDir;
-use tonic::{
-    body::Body,
-    codegen::{Service, http},
-    transport::{Channel, Endpoint},
-};
 
+pub use self::clients::client;
 use self::process::Member;
-use crate::{
-    port::Port,
-    wait::{expect, until},
-};
+use crate::{port::Port, wait::until};
 
 /// The log message that signals readiness. etcd's tests wait for the same one.
 const READY: &str = "ready to serve client requests";
-
-/// The page that tells whether a member is healthy. Some tests start on data with an alarm.
-const HEALTH: &str = "/health?exclude=NOSPACE";
 
 /// The start of the log message of a panic.
 const PANIC: &str = r#""msg":"panic"#;
@@ -111,6 +99,17 @@ impl Setup {
         let ca = Certificate::from_pem(read("ca.crt"));
         setup.tls = Some(TlsOptions::new().ca_certificate(ca).identity(identity));
         setup
+    }
+
+    /// For tests that depend on which member leads. By default, a leader is replaced once a busy
+    /// machine has not run it for 400 ms, or has delayed its log for a second.
+    ///
+    /// Requests without a quorum then take 25 s to fail, and a removed member 10 s to exit.
+    pub fn with_stable_leader(mut self) -> Setup {
+        let timing = [("ETCD_HEARTBEAT_INTERVAL", "2000"), ("ETCD_ELECTION_TIMEOUT", "10000")];
+        let variables = timing.into_iter().chain([("FAILPOINTS", "degraded-leader-stays=return")]);
+        self.environment.extend(variables.map(|(name, value)| (name.into(), value.into())));
+        self
     }
 
     /// Returns the certificate directory, if TLS is enabled.
@@ -402,53 +401,6 @@ impl Cluster {
         ]);
         arguments
     }
-
-    /// Waits for a leader and returns its index.
-    pub async fn leader(&self) -> usize {
-        until("a leader", async || {
-            for (i, member) in self.members.iter().enumerate() {
-                if member.process.is_some() && is_leader(&mut self.client(i).await).await {
-                    return Ok(i);
-                }
-            }
-            Err("no member leads")
-        })
-        .await
-    }
-
-    /// Requests `/health` over a gRPC channel, which has the cluster's TLS settings.
-    async fn check_health(&self, i: usize) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let mut channel = self.grpc_endpoint(i)?.connect().await?;
-        poll_fn(|context| channel.poll_ready(context)).await?;
-        let status = channel.call(http::Request::get(HEALTH).body(Body::empty())?).await?.status();
-        // Some tests move the page to another port, or allow it only for other hosts.
-        Ok(expect(status.is_success() || status.is_client_error(), status)?)
-    }
-
-    /// Returns a client pinned to one member.
-    pub async fn client(&self, i: usize) -> Client {
-        let endpoints = [self.members[i].client_port.url()];
-        let client = Client::connect(endpoints, Some(self.client_options())).await;
-        client.expect("the endpoint is a URL")
-    }
-
-    /// Opens a gRPC channel to one member, with the cluster's TLS settings.
-    pub async fn channel(&self, i: usize) -> Channel {
-        self.grpc_endpoint(i).unwrap().connect().await.unwrap()
-    }
-
-    fn grpc_endpoint(&self, i: usize) -> Result<Endpoint, tonic::transport::Error> {
-        let endpoint = Endpoint::from_shared(self.endpoint(i))?;
-        self.setup.tls.clone().into_iter().try_fold(endpoint, Endpoint::tls_config)
-    }
-
-    /// Returns the connection options for this cluster, without user credentials.
-    pub fn client_options(&self) -> ConnectOptions {
-        match &self.setup.tls {
-            Some(tls) => client_options().with_tls(tls.clone()),
-            None => client_options(),
-        }
-    }
 }
 
 impl Drop for Cluster {
@@ -474,22 +426,6 @@ impl Drop for Cluster {
         let root = self.setup.root.path();
         fs::remove_dir_all(root).unwrap_or_else(|error| panic!("{}: {error}", root.display()));
     }
-}
-
-/// Returns a client for one endpoint. It connects lazily and reconnects as needed.
-pub async fn client(endpoint: &str) -> Client {
-    Client::connect([endpoint], Some(client_options())).await.expect("the endpoint is a URL")
-}
-
-fn client_options() -> ConnectOptions {
-    ConnectOptions::new()
-        .with_connect_timeout(Duration::from_secs(1))
-        .with_timeout(Duration::from_secs(10))
-}
-
-async fn is_leader(client: &mut Client) -> bool {
-    let Ok(status) = client.status().await else { return false };
-    status.header().is_some_and(|header| header.member_id() == status.leader())
 }
 
 fn path_str(path: &Path) -> &str {

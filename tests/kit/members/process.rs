@@ -3,7 +3,10 @@
 use std::{fs, path::PathBuf, process::Child};
 
 use nix::{
-    sys::signal::{self, Signal},
+    sys::{
+        signal::{self, Signal},
+        wait::{Id, WaitPidFlag, WaitStatus, waitid},
+    },
     unistd::Pid,
 };
 
@@ -30,6 +33,13 @@ pub(super) struct Member {
 impl Member {
     pub(super) fn is_ready(&self) -> bool {
         self.log_from(self.log_offset).contains(READY)
+    }
+
+    /// Returns whether the member was started and is not paused.
+    pub(super) fn is_running(&self) -> bool {
+        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        self.process.is_some()
+            && waitid(Id::Pid(self.running_pid()), flags) == Ok(WaitStatus::StillAlive)
     }
 
     /// Returns what the log has so far from the byte `offset` on.

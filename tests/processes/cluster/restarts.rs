@@ -22,7 +22,7 @@ async fn rolling_restart_fails_no_retried_request() {
         "rolling restart: {} requests, {} retries, longest gap {gap:?}",
         stats.requests, stats.retries
     ));
-    assert!(stats.failed.is_empty(), "{:#?}", stats.failed);
+    stats.assert_all_succeeded();
     assert!(stats.retries > 0, "no restart was noticed");
     stats.assert_kept(cluster.channel(0).await).await;
 }

@@ -12,9 +12,7 @@ const CHANGES: &str = "orrery_timing_changes_total";
 
 /// Returns the value of a member's metric.
 async fn metric(cluster: &Cluster, i: usize, name: &str) -> f64 {
-    let body = http::get(cluster.client_address(i), "/metrics").await.body;
-    let value = body.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.unwrap_or_else(|| panic!("no {name} in {body}")).parse().unwrap()
+    http::metric(cluster.client_address(i), name).await
 }
 
 /// Waits until the members use the expected election timeouts, in seconds.
@@ -48,7 +46,7 @@ async fn timing_change_fails_no_request() {
     }
     let stats = load.finish().await;
     assert_eq!(stats.errors, [""; 0]);
-    assert_eq!(stats.failed, [""; 0]);
+    stats.assert_all_succeeded();
     stats.assert_kept(cluster.channel(2).await).await;
 }
 

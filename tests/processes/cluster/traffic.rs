@@ -175,14 +175,12 @@ impl Writer {
     }
 
     async fn write_until_acknowledged(&mut self, endpoints: &[String]) -> i64 {
-        for (sequence, endpoint) in (0..1000).zip(endpoints.iter().cycle()) {
-            let mut client = client(endpoint).await;
-            if let Some(revision) = self.write(&mut client, sequence).await {
-                return revision;
-            }
-            sleep(RETRY_BACKOFF).await;
-        }
-        panic!("the last write is never acknowledged");
+        let mut attempts = (0..).zip(endpoints.iter().cycle());
+        until("the last write", async || {
+            let (sequence, endpoint) = attempts.next().expect("there are endpoints");
+            self.write(&mut client(endpoint).await, sequence).await.ok_or("it has failed")
+        })
+        .await
     }
 
     /// Writes a key. Returns the revision if the write was acknowledged.

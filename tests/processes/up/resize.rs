@@ -70,7 +70,9 @@ fn grows_to_five_and_shrinks_under_load() {
 
     runtime.block_on(async {
         load.wait_writes(1).await;
-        load.finish().await.assert_kept(cluster.channels().remove(0)).await;
+        let stats = load.finish().await;
+        stats.assert_all_succeeded();
+        stats.assert_kept(cluster.channels().remove(0)).await;
     });
 }
 
