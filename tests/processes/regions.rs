@@ -1,13 +1,12 @@
 //! Multi-region tests with real members: leader placement, failover, and that no write is lost.
 //! Policy validation and placement rules have unit tests in `src/base/region/`.
 
-mod cancelled;
 mod eligibility;
 mod recovery;
 mod roles;
 mod witness;
 
-use std::{process::Command, time::Duration};
+use std::process::Command;
 
 use base::proto::{
     etcdserverpb::{
@@ -37,8 +36,6 @@ const JAPAN: &str = "japaneast";
 
 /// The region of each member, by index.
 const REGIONS: [&str; 3] = [EAST, WEST, JAPAN];
-
-const ELECTION: Duration = Duration::from_millis(500);
 
 fn setup(regions: &[&str]) -> Setup {
     let mut setup = Setup::new(regions.len());

@@ -16,7 +16,7 @@ use base::{
             watch_request::RequestUnion,
         },
         read_mode::{ReadMode, ReadModeSet},
-        region::RegionsConfigureRequest,
+        region::{Account, RegionsConfigureRequest, RegionsFailoverRequest},
         throughput::{Budgets, BudgetsSet},
     },
     types::{LeaseId, MemberId, Revision},
@@ -51,6 +51,10 @@ pub(crate) enum Request {
     SetBudgets(Budgets),
     SetReadMode(ReadMode),
     ConfigureRegions(RegionsConfigureRequest),
+    /// A planned failover to the named region.
+    Failover(String),
+    /// Sets a member's peer URL, as `member update` does.
+    UpdateMember(MemberId, String),
     /// Drops the call at its n-th pending poll, as if the client had disconnected.
     Cancelled(u32, Box<Request>),
     /// A call of a client that follows redirections, with the time until its deadline.
@@ -65,6 +69,7 @@ pub(crate) enum Reply {
     /// The response and the revision it was read at.
     Range(RangeResponse, i64),
     Done,
+    Regions(Account),
     /// TTL in seconds, or `None` if the lease does not exist.
     KeepAlive(Option<i64>),
     /// Whether the lease exists.
@@ -234,14 +239,7 @@ async fn handle(
     closed: CancellationToken,
 ) -> Result<Reply, node::Error> {
     let (caller, creds) = (Caller::default(), &PresentedCredentials::default());
-    // Charge each request its estimated cost.
-    drop(match &request {
-        Request::Put(put) => node.admission.admit(creds, put).await?.charge,
-        Request::Delete(delete) => node.admission.admit(creds, delete).await?.charge,
-        Request::Txn(txn) => node.admission.admit(creds, txn).await?.charge,
-        Request::Range(range, _) => node.admission.admit(creds, range).await?.charge,
-        _ => None,
-    });
+    charge(node, creds, &request).await?;
     Ok(match request {
         Request::SetBudgets(budgets) => {
             let req = BudgetsSet { budgets: Some(budgets), ..Default::default() };
@@ -253,7 +251,14 @@ async fn handle(
             Reply::Done
         }
         Request::ConfigureRegions(request) => {
-            node.regions.configure(&PresentedCredentials::default(), &request).await?;
+            Reply::Regions(node.regions.configure(creds, &request).await?)
+        }
+        Request::Failover(location_name) => {
+            let request = RegionsFailoverRequest { location_name, force: None };
+            Reply::Regions(node.regions.failover(creds, &request).await?)
+        }
+        Request::UpdateMember(id, url) => {
+            node.membership.update(id, vec![url]).await?;
             Reply::Done
         }
         Request::Put(put) => Reply::Put(node.proposer.propose(&caller, put).await?),
@@ -290,6 +295,22 @@ async fn handle(
         Request::Watch(create) => Reply::Watch(watch(node, create, closed)),
         Request::Summary(revision) => Reply::Summary(summarize(node, revision).await?),
     })
+}
+
+/// Charges a request its estimated cost.
+async fn charge(
+    node: &Node,
+    creds: &PresentedCredentials,
+    request: &Request,
+) -> Result<(), node::Error> {
+    drop(match request {
+        Request::Put(put) => node.admission.admit(creds, put).await?.charge,
+        Request::Delete(delete) => node.admission.admit(creds, delete).await?.charge,
+        Request::Txn(txn) => node.admission.admit(creds, txn).await?.charge,
+        Request::Range(range, _) => node.admission.admit(creds, range).await?.charge,
+        _ => None,
+    });
+    Ok(())
 }
 
 async fn summarize(node: &Node, revision: i64) -> Result<Summary, node::Error> {

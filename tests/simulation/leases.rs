@@ -1,4 +1,4 @@
-//! Lease lifetimes across leader failure and rapid leader changes.
+//! Lease lifetimes, also across leader failure, rapid leader changes and stalled disks.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,8 @@ use std::{
 use base::{
     proto::{
         command::command::Operation,
-        etcdserverpb::{LeaseGrantRequest, RangeRequest},
+        etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest},
+        health::Condition,
     },
     types::LeaseId,
 };
@@ -20,7 +21,8 @@ use super::{
     clients::{ClientContext, put},
     endpoint::{Reply, Request},
     history::History,
-    machine::{Bug, Crash, MEMBERS, VOTERS},
+    machine::{Bug, Crash, Disks, MEMBERS, VOTERS},
+    nemesis::Fault,
     world::World,
 };
 
@@ -60,6 +62,77 @@ fn live_leases(world: &mut World, member: usize) -> Vec<i64> {
         Ok(Reply::Range(resp, _)) => resp.kvs.iter().map(|kv| kv.lease).collect(),
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn lease_expires_one_ttl_after_its_last_renewal() {
+    let (mut world, leader) = start_cluster(1);
+    let ctx = world.ctx();
+    let revision = world.block_on(async move {
+        grant(&ctx, leader, 1).await;
+        let write = |key, lease| ctx.write(leader, Operation::Put(put(key, key.into(), lease)));
+        write("002", 1).await.unwrap();
+        let revision = write("003", 0).await.unwrap();
+        sleep(Duration::from_millis(TTL_MS * 5 / 8)).await;
+        assert!(try_renew(&ctx, leader, 1).await);
+        revision
+    });
+    world.advance(TTL_MS - 200);
+    assert_eq!(live_leases(&mut world, leader), [1, 1, 0]);
+    world.advance(500);
+    assert_eq!(live_leases(&mut world, leader), [0]);
+    let ctx = world.ctx();
+    world.block_on(async move {
+        let id = LeaseId::from_wire(1).unwrap();
+        let renewed = ctx.call(leader, Request::KeepAlive(id)).await;
+        assert!(matches!(renewed, Ok(Reply::KeepAlive(None))), "{renewed:?}");
+        // Both keys were deleted in one revision, and the ID is free again.
+        ctx.call(leader, Request::Grant(LeaseGrantRequest { id: 1, ttl: TTL })).await.unwrap();
+        let next = ctx.write(leader, Operation::Put(put("004", String::new(), 1))).await;
+        assert_eq!(next, Ok(revision + 2));
+    });
+}
+
+/// Hangs `disks` on the members at these distances from the leader for over twice the TTL. Each
+/// member renews a lease at its interval meanwhile, and no renewal may fail.
+#[track_caller]
+fn check_renewals(disks: Disks, stalled: &[usize], intervals_ms: [u64; MEMBERS]) {
+    const STALL_MS: u64 = 2 * TTL_MS + 1000;
+    let (mut world, leader) = start_cluster(1);
+    let ctx = world.ctx();
+    world.block_on(async move {
+        for member in 0..MEMBERS {
+            grant(&ctx, member, member as i64 + 1).await;
+        }
+    });
+    let stalled = Vec::from_iter(stalled.iter().map(|distance| (leader + distance) % MEMBERS));
+    for &member in &stalled {
+        world.inject(Fault::SlowDisk { member, disks, latency_ms: STALL_MS, for_ms: STALL_MS });
+    }
+    // Too large to be applied inline, so it blocks a hung data disk.
+    let large = PutRequest { value: vec![0; 600_000].into(), ..put("large", String::new(), 0) };
+    world.spawn_call(leader, Request::Put(large));
+    let ctx = world.ctx();
+    let renew = async move |member: usize| {
+        let interval_ms = intervals_ms[member];
+        for round in 0..(STALL_MS - 1000) / interval_ms {
+            sleep(Duration::from_millis(interval_ms - 100)).await;
+            assert!(try_renew(&ctx, member, member as i64 + 1).await, "m{member}, round {round}");
+        }
+    };
+    world.block_on(async move { tokio::join!(renew(0), renew(1), renew(2)) });
+    let health = world.machine(stalled[0]).health().unwrap();
+    assert_ne!(health.condition, Condition::Healthy, "nothing has stalled");
+    world.advance(2000);
+    assert_eq!(live_leases(&mut world, leader), [1, 2, 3]);
+}
+
+#[test]
+fn leases_are_renewed_during_stalls() {
+    // After half the TTL the leader writes a checkpoint, which the renewal must reset.
+    check_renewals(Disks::Data, &[0, 1, 2], [500, 2600, 500]);
+    check_renewals(Disks::Log, &[0, 1, 2], [500; MEMBERS]);
+    check_renewals(Disks::Log, &[1], [500; MEMBERS]);
 }
 
 /// An older checkpoint that is applied after a renewal shortens the lease on the next leader: 338

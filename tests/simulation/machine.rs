@@ -19,7 +19,9 @@ use base::{
     },
     types::{ClusterId, Format, Identity, MemberId, Timing},
 };
-use member::{CorruptionConfig, ExitReason, Options, RunningNode, TimingPolicy};
+use member::{
+    AdvertisedUrls, CorruptionConfig, ExitReason, Options, RunningNode, StatusHandle, TimingPolicy,
+};
 use node::{HealthState, Labels, Role};
 use raft::Formats;
 use raft_log::{Fault, FaultyFs, FileSystem};
@@ -93,6 +95,7 @@ pub(crate) struct Machine {
     pub settings: Settings,
     /// The value of `--region`.
     pub region: String,
+    pub advertised: AdvertisedUrls,
     /// Heartbeat interval for the next start; `None` to derive it from round trips.
     pub heartbeat: Option<Duration>,
     /// Newest format supported by the binary used for the next start.
@@ -176,6 +179,7 @@ impl Machine {
                 ..Settings::default()
             },
             region: String::new(),
+            advertised: AdvertisedUrls::default(),
             heartbeat: Some(HEARTBEAT),
             max_format: Format::FIRST,
             stored_format: Arc::default(),
@@ -279,7 +283,7 @@ impl Machine {
             peer_listen: vec![url(self.index).parse().unwrap()],
             version: "3.7.0".to_owned(),
             formats: self.formats(),
-            advertised: Default::default(),
+            advertised: self.advertised.clone(),
             force_new_cluster: is_forced.then_some(forced),
             seed: self.rng.random(),
         }
@@ -344,6 +348,10 @@ impl Machine {
         let state = self.process.as_ref()?.state.lock().unwrap();
         let status = state.running.as_ref()?.node.admin.read_mode();
         status.fallback.is_empty().then(|| status.mode())
+    }
+
+    pub(crate) fn status(&self) -> Option<StatusHandle> {
+        Some(self.process.as_ref()?.state.lock().unwrap().running.as_ref()?.node.status.clone())
     }
 
     /// Returns the health state.

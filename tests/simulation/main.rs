@@ -19,6 +19,7 @@ mod machine;
 mod mutants;
 mod nemesis;
 mod network;
+mod operations;
 mod panics;
 mod peers;
 mod readers;

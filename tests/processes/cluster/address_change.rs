@@ -1,9 +1,9 @@
 //! Tests of members that restart with new peer addresses, and of duplicate members.
 
-use std::time::Duration;
+use std::fs;
 
 use etcd_client::GetOptions;
-use tokio::{net::TcpStream, time::sleep};
+use tokio::net::TcpStream;
 
 use testkit::{
     directory::copy,
@@ -57,10 +57,13 @@ async fn moved_follower_catches_up_and_updates_peer_url() {
     let mut client = cluster.client(leader).await;
     client.member_update(id, [manual_url.clone()]).await.unwrap();
     cluster.stop(i).await;
+    // This record tells the member that its flags are unchanged. The simulation checks that it then
+    // never updates the list.
+    let identity = fs::read_to_string(cluster.data_dir(i).join("member/orrery.json")).unwrap();
+    assert!(identity.contains(&cluster.peer_url(i)), "{identity}");
     cluster.spawn(i);
     client.put("key", "2", None).await.unwrap();
     wait_value(&cluster, i, "2").await;
-    sleep(Duration::from_secs(2)).await;
     let members = client.member_list().await.unwrap();
     let row = members.members().iter().find(|row| row.id() == id).unwrap();
     assert_eq!(row.peer_urls(), [manual_url]);

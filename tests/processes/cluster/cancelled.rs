@@ -1,14 +1,10 @@
 //! Tests of calls that clients cancel while the call is waiting for other members.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions, LockOptions};
-use tokio::time::{sleep, timeout};
 
 use base::fs::stall::{Stall, StallControl, SyncDelay};
-use base::proto::throughput::{
-    BudgetsSet, ThroughputShowRequest, throughput_client::ThroughputClient,
-};
 use testkit::{
     http,
     members::{Cluster, Setup},
@@ -17,9 +13,7 @@ use testkit::{
 
 /// Returns the sum of all series of a member's metric.
 async fn metric(cluster: &Cluster, member: usize, name: &str) -> f64 {
-    let text = http::get(cluster.client_address(member), "/metrics").await.body;
-    let series = text.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
-    series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+    http::metric(cluster.client_address(member), name).await
 }
 
 /// Runs `call` until `proposed` completes, and waits until `member` has noticed its cancellation.
@@ -65,7 +59,7 @@ async fn wait_queue_len(client: &mut Client, name: &str, count: i64) {
 /// queue.
 #[tokio::test]
 async fn cancelled_lock_or_campaign_leaves_queue() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Setup::new(3).with_stable_leader().start().await;
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader).await;
     let holder = client.lease_grant(600, None).await.unwrap().id();
@@ -85,7 +79,7 @@ async fn cancelled_lock_or_campaign_leaves_queue() {
 
 #[tokio::test]
 async fn cancelled_put_is_counted_and_logged() {
-    let mut setup = Setup::new(3);
+    let mut setup = Setup::new(3).with_stable_leader();
     setup.flags.push("--warning-unary-request-duration=1ns".to_owned());
     let cluster = setup.start().await;
     let leader = cluster.leader().await;
@@ -118,36 +112,4 @@ async fn cancelled_put_does_not_suppress_nospace_alarm() {
     client.put("key", too_large, None).await.unwrap_err();
     let resp = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
     assert_eq!(resp.alarms().len(), 1);
-}
-
-/// Setting the first rate limits takes two commands: a format upgrade, then the change itself.
-///
-/// Only one follower is paused. The permission check needs a quorum, so without one the call would
-/// be cancelled before the change starts. The format upgrade waits for all members.
-#[tokio::test]
-async fn cancelled_rate_limit_change_completes() {
-    let cluster = Cluster::start(3).await;
-    let budgets = r#"{"containers": [{"name": "EtcdData", "throughput": 400}]}"#;
-    let set =
-        BudgetsSet { budgets: Some(serde_json::from_str(budgets).unwrap()), ..Default::default() };
-    // On a busy machine the change may be rejected, which a cancelled call cannot see, so retry.
-    until("a cancelled change to complete", async || {
-        let leader = cluster.leader().await;
-        let mut client = ThroughputClient::connect(cluster.endpoint(leader)).await.unwrap();
-        cluster.pause(&[(leader + 1) % 3]);
-        let result = timeout(Duration::from_millis(250), client.set(set.clone())).await.ok();
-        // A later call on this connection is handled after the cancellation.
-        let _ = timeout(DEADLINE, client.show(ThroughputShowRequest {})).await.unwrap();
-        cluster.resume(&[(leader + 1) % 3]);
-        assert!(!matches!(result, Some(Ok(_))), "call did not block");
-        for _ in 0..50 {
-            sleep(Duration::from_millis(100)).await;
-            let resp = client.show(ThroughputShowRequest {}).await.unwrap().into_inner();
-            if resp.in_force.unwrap().budgets == set.budgets {
-                return Ok(());
-            }
-        }
-        Err("it was rejected")
-    })
-    .await;
 }

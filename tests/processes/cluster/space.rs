@@ -1,11 +1,10 @@
 //! Tests of the NOSPACE alarm, raised by the storage quota or by a full disk.
 
-use std::{fs::File, io::Write, path::Path, time::Duration};
+use std::{fs::File, io::Write, path::Path};
 
 use etcd_client::{
     AlarmAction, AlarmType, Client, CompactionOptions, Compare, CompareOp, Error, Txn, TxnOp,
 };
-use tokio::time::sleep;
 
 use super::members::{Cluster, Setup};
 use testkit::{
@@ -107,9 +106,6 @@ async fn alarm_auto_disarms_after_compaction() {
     let mut client = cluster.client(0).await;
     fill(&mut client, "key", &[b'b'; 4096]).await;
     wait_alarms(&mut client, 1).await;
-    // No space can be reclaimed before the compaction.
-    sleep(Duration::from_secs(2)).await;
-    assert_eq!(alarms(&mut client).await.len(), 1);
     compact(&mut client).await;
     wait_alarms(&mut client, 0).await;
     client.put("key", "a", None).await.unwrap();

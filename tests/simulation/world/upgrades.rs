@@ -13,6 +13,11 @@ pub(super) const OLDER: Format = Format::FIRST;
 const NEWER: Format = Format::MIGRATION;
 
 impl World {
+    /// Sets the formats that members choose from when they start.
+    pub(crate) fn set_versions(&mut self, choices: &'static [Format]) {
+        self.versions = choices;
+    }
+
     /// Enables mixed versions in half of the runs.
     pub(super) fn plan_upgrades(&mut self) {
         if self.rng.random_bool(0.5) {
