@@ -28,6 +28,7 @@ use std::{env, fs, time::Duration};
 
 use disruption::Nemesis;
 use members::{Cluster, Setup};
+use request::Request;
 use run::{NoFaults, Outcome};
 use script::{Case, Exchange, Script};
 use server::Server;
@@ -44,7 +45,14 @@ fn state_machine_conforms() {
 
 #[tokio::test]
 async fn single_member_conforms() {
-    on_servers(|| Setup::new(1)).await.check("a server");
+    on_servers(|| Setup::new(1), |case| !depends_on_real_time(case)).await.check("a server");
+}
+
+/// The simulation has the same claims, with a clock that does not depend on the machine's load.
+#[tokio::test]
+#[ignore = "long"]
+async fn single_member_conforms_in_real_time() {
+    on_servers(|| Setup::new(1), depends_on_real_time).await.check("a server in real time");
 }
 
 #[tokio::test]
@@ -57,7 +65,7 @@ async fn follower_conforms() {
         setup.flags.push("--election-timeout=1000".to_owned());
         setup
     };
-    on_servers(setup).await.check("a follower of three");
+    on_servers(setup, |_| true).await.check("a follower of three");
 }
 
 /// `ORRERY_CONFORMANCE_SEED` selects a different fault schedule.
@@ -67,7 +75,7 @@ async fn conforms_under_faults() {
     let value = env::var("ORRERY_CONFORMANCE_SEED").ok().filter(|text| !text.is_empty());
     let seed = value.map_or(1, |text| text.parse().expect("ORRERY_CONFORMANCE_SEED is a number"));
     let mut nemesis = Nemesis::new(Nemesis::setup().start().await, seed).await;
-    let mut server = Server::connect(&nemesis.cluster.endpoint(nemesis.target)).await;
+    let mut server = Server::connect(nemesis.cluster.client_address(nemesis.target)).await;
     let mut outcome = Outcome::default();
     for script in run::scripts() {
         for (case, exchanges) in script.cases().iter().filter(|(case, _)| !case.fresh) {
@@ -94,7 +102,7 @@ async fn etcd_conforms() {
     if let Ok(names) = env::var("ORRERY_CONFORMANCE_RECORD") {
         return record(setup, &names).await;
     }
-    on_servers(setup).await.check("etcd");
+    on_servers(setup, |_| true).await.check("etcd");
 }
 
 /// `ORRERY_FUZZ_SECONDS` sets the duration, and `ORRERY_FUZZ_SEED` the first seed.
@@ -126,31 +134,44 @@ impl Target {
         let cluster = setup.start().await;
         let leader = cluster.leader().await;
         let follower = cluster.indices().into_iter().find(|member| *member != leader);
-        let endpoint = cluster.endpoint(follower.unwrap_or(leader));
-        let mut server = Server::connect(&endpoint).await;
+        let mut server = Server::connect(cluster.client_address(follower.unwrap_or(leader))).await;
         server.is_etcd = is_etcd;
         Target { server, _cluster: cluster }
     }
 }
 
-/// Number of clusters that run scripts in parallel. They mostly wait to confirm that no further
-/// response arrives.
-const SHARDS: usize = 6;
+/// Number of clusters that run scripts in parallel.
+const SHARDS: usize = 3;
 
-/// Runs all scripts, sharded over `SHARDS` clusters. A case that needs a fresh store gets its own
-/// cluster.
-async fn on_servers(setup: impl Fn() -> Setup) -> Outcome {
+/// Selects cases by their exchanges.
+type Filter = fn(&[&Exchange]) -> bool;
+
+/// Returns whether a case sleeps while a short lease runs, so that a slow machine changes its
+/// responses.
+fn depends_on_real_time(case: &[&Exchange]) -> bool {
+    let requests = || case.iter().map(|exchange| &exchange.request);
+    requests().any(|request| matches!(request, Request::Sleep(_)))
+        && requests().any(|request| matches!(request, Request::Grant(grant) if grant.ttl < 60))
+}
+
+/// Runs the cases that pass `filter`, sharded over `SHARDS` clusters. A case that needs a fresh
+/// store gets its own cluster.
+async fn on_servers(setup: impl Fn() -> Setup, filter: Filter) -> Outcome {
     let (scripts, setup) = (run::scripts(), &setup);
     let shard = |first| scripts.iter().skip(first).step_by(SHARDS);
-    let shards = (0..SHARDS).map(|first| Box::pin(run_shard(shard(first), setup)));
+    let shards = (0..SHARDS).map(|first| Box::pin(run_shard(shard(first), setup, filter)));
     futures::future::join_all(shards).await.into_iter().fold(Outcome::default(), Outcome::merge)
 }
 
-async fn run_shard(scripts: impl Iterator<Item = &Script>, setup: &impl Fn() -> Setup) -> Outcome {
+async fn run_shard(
+    scripts: impl Iterator<Item = &Script>,
+    setup: &impl Fn() -> Setup,
+    filter: Filter,
+) -> Outcome {
     let mut outcome = Outcome::default();
     let mut shared = Target::start(setup()).await;
     for script in scripts {
-        for (case, exchanges) in script.cases() {
+        for (case, exchanges) in script.cases().into_iter().filter(|(_, case)| filter(case)) {
             let case = (case, exchanges.as_slice());
             if case.0.fresh {
                 let server = &mut Target::start(setup()).await.server;

@@ -25,7 +25,7 @@ use super::{
 };
 use testkit::members::Setup;
 
-/// Programs run in parallel. They mostly wait for streams to go quiet.
+/// Programs run in parallel. They mostly wait for etcd, which syncs watchers every 100 ms.
 const WORKERS: usize = 3;
 
 /// Configuration of a fuzzing run.
@@ -196,11 +196,8 @@ async fn step(server: &mut Server, request: Option<&Request>) -> Vec<Exchange> {
         let resp = server.execute(translated).await;
         exchanges.push((request.clone(), normalize(request, resp)));
     }
-    if let Some(Request::Progress { stream }) = request {
-        exchanges.push(server.progress(stream).await);
-    }
-    // A cancel response carries the current revision, so collect it before the next write.
-    if let Some(Request::Cancel { stream, .. }) = request {
+    // These responses carry the current revision, so collect them before the next write.
+    if let Some(Request::Cancel { stream, .. } | Request::Progress { stream }) = request {
         exchanges.extend(server.settle(stream).await);
     }
     exchanges

@@ -14,14 +14,19 @@ pub(crate) fn observe(
 ) -> mpsc::Receiver<Result<LeaderResponse, Status>> {
     let (sender, leaders) = mpsc::channel(16);
     tokio::spawn(async move {
-        let mut stream = match client.observe(request).await {
-            Ok(stream) => stream.into_inner(),
-            Err(status) => return drop(sender.send(Err(status)).await),
-        };
-        while let Some(leader) = stream.message().await.transpose() {
-            if sender.send(leader).await.is_err() {
-                return; // the case is over
+        let forward = async {
+            let mut stream = match client.observe(request).await {
+                Ok(stream) => stream.into_inner(),
+                Err(status) => return drop(sender.send(Err(status)).await),
+            };
+            while let Some(leader) = stream.message().await.transpose() {
+                drop(sender.send(leader).await);
             }
+        };
+        // The server's watcher must end with the case, because later cases count watchers.
+        tokio::select! {
+            () = forward => {}
+            () = sender.closed() => {}
         }
     });
     leaders

@@ -5,6 +5,7 @@ mod locks;
 
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     time::{Duration, Instant},
 };
 
@@ -34,9 +35,6 @@ use super::{
 };
 use testkit::wait::DEADLINE;
 
-/// Time to wait when checking that nothing arrives.
-const QUIET_PERIOD: Duration = Duration::from_millis(300);
-
 /// Maximum age of a lease in a random program, in seconds.
 pub(crate) const MAX_ELAPSED: i64 = 300;
 
@@ -46,6 +44,7 @@ const OBSERVE: &str = "observe";
 /// A client session with one endpoint.
 pub(crate) struct Server {
     channel: Connection,
+    address: SocketAddr,
     token: Token,
     /// Auth tokens by user name.
     tokens: BTreeMap<String, String>,
@@ -72,8 +71,8 @@ type KeepAlive = (mpsc::Sender<LeaseKeepAliveRequest>, Streaming<LeaseKeepAliveR
 type LockResult = (Lines, Option<LeaderKey>);
 
 impl Server {
-    pub(crate) async fn connect(endpoint: &str) -> Server {
-        let endpoint = Channel::from_shared(endpoint.to_owned()).expect("valid URL");
+    pub(crate) async fn connect(address: SocketAddr) -> Server {
+        let endpoint = Channel::from_shared(format!("http://{address}")).expect("valid URL");
         let token = Token::default();
         let channel = InterceptedService::new(endpoint.connect_lazy(), token.clone());
         let status = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await;
@@ -82,6 +81,7 @@ impl Server {
         let minor = status.version.split('.').nth(1).and_then(|minor| minor.parse().ok());
         Server {
             channel,
+            address,
             token,
             tokens: BTreeMap::new(),
             cluster_id: header.cluster_id,
@@ -103,11 +103,6 @@ impl Server {
         self.streams.clear();
         self.keep_alive = None;
         self.observer = None;
-        if !self.tasks.is_empty() {
-            std::mem::take(&mut self.tasks).into_values().for_each(|task| task.abort());
-            // A cancelled lock or campaign may still be deleting its key.
-            sleep(QUIET_PERIOD).await;
-        }
         self.leaders.clear();
         self.deactivate_alarms().await;
         let leases = self.lease().lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
@@ -118,6 +113,11 @@ impl Server {
         let (key, range_end) = (vec![0].into(), vec![0].into());
         let everything = DeleteRangeRequest { key, range_end, prev_kv: false };
         let deleted = self.kv().delete_range(everything).await.unwrap().into_inner();
+        // Without their keys, all locks and campaigns return. A cancelled one could instead delete
+        // a key of the next case.
+        for task in std::mem::take(&mut self.tasks).into_values() {
+            drop(timeout(DEADLINE, task).await.expect("a background call does not return"));
+        }
         let revision = deleted.header.expect("a deletion has a header").revision;
         self.fmt = Formatter { base: revision - 1, ..Formatter::default() };
         self.case_start = Instant::now();
@@ -154,13 +154,13 @@ impl Server {
         }
     }
 
-    /// Waits until a stream is quiet, and returns everything it received as script exchanges.
+    /// Returns everything that is due on a stream, as script exchanges.
     pub(crate) async fn settle(&mut self, name: &str) -> Vec<(Request, Lines)> {
-        let fmt = self.fmt;
+        let (fmt, address) = (self.fmt, self.address);
         let stream = self.stream(name);
         let name = || name.to_owned();
         let mut received = Vec::new();
-        if let Err(status) = stream.settle().await {
+        if let Err(status) = timeout(DEADLINE, stream.settle(address)).await.expect("timed out") {
             received.push((Request::Silence { stream: name() }, response::error(&status)));
         }
         let count = stream.events.len();
@@ -175,17 +175,6 @@ impl Server {
             controls.map(|control| (Request::Next { stream: name() }, fmt.control(&control))),
         );
         received
-    }
-
-    /// Returns the result of a progress request on a quiet stream: the next response, or none.
-    pub(crate) async fn progress(&mut self, name: &str) -> (Request, Lines) {
-        let fmt = self.fmt;
-        let stream = name.to_owned();
-        match timeout(QUIET_PERIOD, self.stream(name).control(|_| true)).await {
-            Ok(Ok(progress)) => (Request::Next { stream }, fmt.control(&progress)),
-            Ok(Err(status)) => (Request::Next { stream }, response::error(&status)),
-            Err(_) => (Request::Silence { stream }, Lines::new()),
-        }
     }
 
     /// Returns the names of the open streams.
@@ -363,11 +352,13 @@ impl Server {
             Request::Cancel { stream, id } => {
                 let cancel = WatchCancelRequest { watch_id: id };
                 self.stream(&stream).send(RequestUnion::CancelRequest(cancel)).await;
+                self.stream(&stream).flush().await?;
                 Lines::new()
             }
             Request::Progress { stream } => {
                 let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
                 self.stream(&stream).send(progress).await;
+                self.stream(&stream).flush().await?;
                 Lines::new()
             }
             Request::Next { stream } if stream == OBSERVE => {
@@ -381,14 +372,13 @@ impl Server {
             }
             Request::Events { stream, count } => self.stream(&stream).take(count, fmt).await?,
             Request::Silence { stream } => {
+                let address = self.address;
                 let stream = self.stream(&stream);
-                let received = timeout(QUIET_PERIOD, stream.receive()).await;
-                match (received, stream.events.front(), stream.controls.front()) {
-                    (Err(_), None, None) => Lines::new(),
-                    (Ok(Err(status)), ..) => return Err(status),
-                    (_, Some((id, event)), _) => fmt.event(Some(*id), event),
-                    (_, _, Some(control)) => fmt.control(control),
-                    (Ok(Ok(())), None, None) => vec!["an empty response".to_owned()],
+                stream.settle(address).await?;
+                match (stream.events.front(), stream.controls.front()) {
+                    (None, None) => Lines::new(),
+                    (Some((id, event)), _) => fmt.event(Some(*id), event),
+                    (_, Some(control)) => fmt.control(control),
                 }
             }
             _ => unreachable!("not a watch request"),

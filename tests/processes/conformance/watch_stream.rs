@@ -2,20 +2,17 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    time::Duration,
+    net::SocketAddr,
 };
 
 use base::proto::{
     etcdserverpb::{
-        WatchProgressRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
+        WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
         watch_request::RequestUnion,
     },
     mvccpb::Event,
 };
-use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout_at},
-};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
@@ -23,12 +20,13 @@ use super::{
     auth::Connection,
     response::{Formatter, Lines},
 };
+use testkit::{
+    http,
+    wait::{expect, until},
+};
 
-/// Time to wait for a pending response. etcd syncs lagging watchers every 100 ms.
-const POLL_TIMEOUT: Duration = Duration::from_millis(120);
-
-/// Consecutive empty waits after which a stream counts as quiet.
-const QUIET_ATTEMPTS: u32 = 3;
+/// The number of watchers that are catching up. Orrery and etcd both have this metric.
+const UNSYNCED: &str = "etcd_debugging_mvcc_slow_watcher_total";
 
 /// The client side of a watch stream.
 pub(crate) struct WatchStream {
@@ -40,8 +38,6 @@ pub(crate) struct WatchStream {
     /// Revision of the newest event of each watcher.
     seen: BTreeMap<i64, i64>,
     pub(crate) fragment: bool,
-    /// Cancel requests sent since the stream was last quiet.
-    cancels: usize,
 }
 
 pub(crate) fn stream_closed() -> Status {
@@ -68,12 +64,10 @@ impl WatchStream {
             watchers: 0,
             seen: BTreeMap::new(),
             fragment: false,
-            cancels: 0,
         })
     }
 
     pub(crate) async fn send(&mut self, union: RequestUnion) {
-        self.cancels += usize::from(matches!(union, RequestUnion::CancelRequest(_)));
         let request = WatchRequest { request_union: Some(union) };
         // A closed stream is reported on the next receive.
         let _ = self.requests.send(request).await;
@@ -105,40 +99,37 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Waits until no responses are in flight. A progress response follows all earlier events, but
-    /// is withheld while any watcher cannot report progress; the fallback is a quiet period.
-    pub(crate) async fn settle(&mut self) -> Result<(), Status> {
-        self.drain_events().await?;
-        // In etcd, progress may overtake a cancel response, and cancelling an unknown ID gets none.
-        let deadline = Instant::now() + POLL_TIMEOUT * QUIET_ATTEMPTS;
-        while self.cancels > self.controls.iter().filter(|control| control.canceled).count() {
-            match timeout_at(deadline, self.receive()).await {
-                Ok(received) => received?,
-                Err(_) => break,
-            }
-        }
-        self.cancels = 0;
-        self.controls.retain(|response| !is_progress(response));
-        Ok(())
+    /// Receives every response that is due from the server at `address`.
+    pub(crate) async fn settle(&mut self, address: SocketAddr) -> Result<(), Status> {
+        until("all watchers to catch up", async || {
+            let unsynced = http::metric(address, UNSYNCED).await;
+            expect(unsynced <= 0.0, format!("{unsynced} are behind"))
+        })
+        .await;
+        self.flush().await
     }
 
-    async fn drain_events(&mut self) -> Result<(), Status> {
-        let mut quiet = 0;
-        while quiet < QUIET_ATTEMPTS {
-            quiet += 1;
-            self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
-            let deadline = Instant::now() + POLL_TIMEOUT;
-            while let Ok(received) = timeout_at(deadline, self.receive()).await {
-                received?;
-                quiet = 0;
-                let before = self.controls.len();
-                self.controls.retain(|response| !is_progress(response));
-                if self.controls.len() < before {
-                    return Ok(());
-                }
+    /// Waits until the server has handled all requests, and receives what it has ready to send.
+    ///
+    /// A response can overtake events and progress that are ready at the same time, so this ends
+    /// only once a further round trip has brought nothing else.
+    pub(crate) async fn flush(&mut self) -> Result<(), Status> {
+        self.round_trip().await?;
+        loop {
+            let before = (self.events.len(), self.controls.len());
+            self.round_trip().await?;
+            if (self.events.len(), self.controls.len()) == before {
+                return Ok(());
             }
         }
-        Ok(())
+    }
+
+    /// Requests a watch on an empty range, which is always rejected and uses no watch ID.
+    async fn round_trip(&mut self) -> Result<(), Status> {
+        let (key, range_end) = ("b".into(), "a".into());
+        let empty = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
+        self.send(RequestUnion::CreateRequest(empty)).await;
+        self.control(|response| response.created && response.canceled).await.map(drop)
     }
 
     pub(crate) async fn control(
@@ -165,9 +156,4 @@ impl WatchStream {
         let lines = events.iter().flat_map(|(id, event)| fmt.event(several.then_some(*id), event));
         Ok(lines.collect())
     }
-}
-
-/// Returns true for a stream-wide progress notification.
-fn is_progress(response: &WatchResponse) -> bool {
-    response.watch_id == -1 && !response.created && !response.canceled
 }

@@ -5,12 +5,17 @@ use base::proto::{
     v3electionpb::{LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{UnlockRequest, lock_client::LockClient},
 };
-use tokio::time::sleep;
 use tonic::Status;
 
-use super::{LockResult, QUIET_PERIOD, Server};
+use super::{LockResult, Server};
 use crate::conformance::{observer::observe, request::Request, response::Lines};
-use testkit::wait::until;
+use testkit::{
+    http,
+    wait::{expect, until},
+};
+
+/// Orrery and etcd both include the watchers of waiting locks, campaigns and observers.
+const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
 
 impl Server {
     pub(super) async fn lock_request(&mut self, request: Request) -> Result<Lines, Status> {
@@ -62,6 +67,7 @@ impl Server {
             }
             Request::Observe(name) => {
                 self.observer = Some(observe(self.election(), LeaderRequest { name }));
+                self.wait_blocked().await;
                 Lines::new()
             }
             Request::Finish(name) => {
@@ -71,13 +77,26 @@ impl Server {
                 lines
             }
             Request::Pending(name) => {
-                sleep(QUIET_PERIOD).await;
+                self.wait_blocked().await;
                 let task = self.tasks.get(&name).expect("unknown background call");
                 let state = if task.is_finished() { "has its answer" } else { "under way" };
                 vec![state.to_owned()]
             }
             _ => unreachable!("not a lock or election request"),
         })
+    }
+
+    /// Waits until each background call and the observer has either ended or is watching a key.
+    async fn wait_blocked(&self) {
+        until("the background calls to block", async || {
+            let watchers = http::metric(self.address, WATCHERS).await;
+            let calls = self.tasks.values().filter(|task| !task.is_finished()).count();
+            let observers = self.observer.iter().filter(|leaders| !leaders.is_closed()).count();
+            let watches = self.streams.values().map(|stream| stream.watchers).sum::<usize>();
+            let expected = calls + observers + watches;
+            expect(watchers == expected as f64, format!("{watchers} of {expected} watchers"))
+        })
+        .await;
     }
 
     async fn run_or_spawn(
