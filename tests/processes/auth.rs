@@ -118,11 +118,16 @@ async fn leases_expire_with_auth_and_restart_invalidates_tokens() {
     let mut cluster = Setup::new(1).start().await;
     let mut auth = AuthClient::new(cluster.channel(0).await);
     let mut kv = KvClient::new(cluster.channel(0).await);
-    let grant = LeaseGrantRequest { ttl: 1, id: 7 };
-    LeaseClient::new(cluster.channel(0).await).lease_grant(grant).await.unwrap();
-    kv.put(put("k", 7)).await.unwrap();
+    let mut leases = LeaseClient::new(cluster.channel(0).await);
     enable(&mut auth).await;
     let token = login(&mut auth, PASSWORD).await.unwrap();
+    // On a busy machine, a lease can expire before it gets its key.
+    until("a key with a short lease", async || {
+        let grant = with_token(LeaseGrantRequest { ttl: 1, id: 0 }, &token);
+        let id = leases.lease_grant(grant).await.unwrap().into_inner().id;
+        kv.put(with_token(put("k", id), &token)).await
+    })
+    .await;
     until("the lease to expire", async || {
         expect(get(&mut kv, &token, false).await.unwrap() == 0, "its key exists")
     })

@@ -271,7 +271,7 @@ fn waiting_member_gives_systemd_the_reason() {
     let mut command = orrery(dir.path());
     command.args(ANY_PORTS).args([&members, "--join-token-file=token"]);
     let mut child = command.env("NOTIFY_SOCKET", &path).spawn().unwrap();
-    socket.set_read_timeout(Some(std::time::Duration::from_mins(1))).unwrap();
+    socket.set_read_timeout(Some(testkit::wait::DEADLINE)).unwrap();
     let mut text = [0; 256];
     let length = socket.recv(&mut text);
     child.kill().unwrap();

@@ -1,7 +1,7 @@
 //! Tests of read consistency levels: request metadata, defaults, response metadata, and reads
 //! without a quorum. The simulation tests check the guarantees under faults.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::proto::{
     etcdserverpb::{
@@ -14,7 +14,10 @@ use base::proto::{
 };
 use futures::{StreamExt, stream};
 use members::{Cluster, Setup};
-use testkit::{http, members};
+use testkit::{
+    http, members,
+    wait::{expect, until},
+};
 use tonic::{Code, Request, Response, Status, metadata::MetadataMap, transport::Channel};
 
 async fn kv(cluster: &Cluster, i: usize) -> KvClient<Channel> {
@@ -64,6 +67,7 @@ async fn one_member(flags: &[String]) -> Cluster {
 
 #[tokio::test]
 async fn honors_level_and_reports_staleness() {
+    let start = Instant::now();
     let cluster = one_member(&["--region=eastus".to_owned()]).await;
     let mut kv = kv(&cluster, 0).await;
     let revision = put(&mut kv).await;
@@ -86,9 +90,9 @@ async fn honors_level_and_reports_staleness() {
             assert_eq!(header(metadata, "x-leader-region"), Some("eastus"), "{headers}");
             let token = header(metadata, "x-ms-session-token").unwrap();
             assert!(token.ends_with(&format!(":0:{revision}")), "{token}");
-            let staleness: u64 = header(metadata, "x-staleness-ms").unwrap().parse().unwrap();
-            let max =
-                if headers.contains("strong") || headers.contains("committed") { 0 } else { 5000 };
+            let staleness: u128 = header(metadata, "x-staleness-ms").unwrap().parse().unwrap();
+            let is_current = headers.contains("strong") || headers.contains("committed");
+            let max = if is_current { 0 } else { start.elapsed().as_millis() };
             assert!(staleness <= max, "{headers}: {staleness}");
             // The returned session token is valid for the next request.
             let mut session = with(get(), "x-consistency: session");
@@ -125,18 +129,16 @@ async fn invalid_metadata_fails_reads_but_not_writes() {
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         kv.put(with(put, headers)).await.unwrap();
     }
-    // For a future revision, the server's error arrives before the client's deadline. Retry in case
-    // the machine is busy.
-    let mut resp = None;
-    for _ in 0..3 {
+    // The server's own timeout is longer than this deadline, so only one that is derived from the
+    // deadline gives the specific error.
+    until("the error for a future revision", async || {
         let mut future = with(get(), &format!("x-min-revision: {}", revision + 1000));
-        future.set_timeout(Duration::from_secs(4));
-        let latest = resp.insert(kv.range(future).await);
-        if latest.as_ref().is_err_and(|err| err.code() == Code::Unavailable) {
-            break;
-        }
-    }
-    assert_rejected(resp.unwrap(), Code::Unavailable, "read session not available");
+        future.set_timeout(Duration::from_secs(2));
+        let err = kv.range(future).await.unwrap_err();
+        let is_specific = err.message().contains("read session not available");
+        expect(is_specific && err.code() == Code::Unavailable, err)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -159,8 +161,11 @@ async fn watch_stream_waits_for_session_revision() {
     };
     let created = watch(format!("x-min-revision: {revision}")).await.unwrap().unwrap();
     assert!(created.created);
+    let calls = async || http::metric(cluster.client_address(0), "grpc_server_started_total").await;
+    let before = calls().await;
     let pending = tokio::spawn(watch(format!("x-min-revision: {}", revision + 1)));
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    until("the stream to reach the member", async || expect(calls().await > before, "no call"))
+        .await;
     assert!(!pending.is_finished());
     put(&mut kv).await;
     let created = pending.await.unwrap().unwrap().unwrap();
@@ -236,24 +241,28 @@ async fn identity_has_own_default_level() {
 
 #[tokio::test]
 async fn weak_reads_work_without_quorum() {
+    let start = Instant::now();
     let cluster = Cluster::start(3).await;
     let isolated = (cluster.leader().await + 1) % 3;
     let others: Vec<usize> = cluster.indices().into_iter().filter(|i| *i != isolated).collect();
     let mut kv = kv(&cluster, isolated).await;
     let revision = put(&mut kv).await;
-    kv.range(with(get(), "x-max-staleness-ms: 60000")).await.unwrap();
+    kv.range(with(get(), "x-max-staleness-ms: 600000")).await.unwrap();
     cluster.pause(&others);
     tokio::time::sleep(Duration::from_secs(2)).await;
     for headers in [
         "x-consistency: prefix",
         "x-consistency: eventual",
-        "x-max-staleness-ms: 60000",
+        "x-max-staleness-ms: 600000",
         &format!("x-min-revision: {revision}"),
     ] {
         // The other members are paused, so this read is served locally.
         let resp = kv.range(with(get(), headers)).await.unwrap();
-        let staleness: u64 = header(resp.metadata(), "x-staleness-ms").unwrap().parse().unwrap();
-        assert!((2000..60_000).contains(&staleness), "{headers}: {staleness}");
+        let staleness: u128 = header(resp.metadata(), "x-staleness-ms").unwrap().parse().unwrap();
+        assert!(
+            (2000..=start.elapsed().as_millis()).contains(&staleness),
+            "{headers}: {staleness}"
+        );
         assert_eq!(header(resp.metadata(), "x-leader-region"), None);
     }
     for (headers, msg) in [
@@ -265,6 +274,7 @@ async fn weak_reads_work_without_quorum() {
         assert_rejected(kv.range(with(get(), &headers)).await, Code::Unavailable, msg);
     }
     cluster.resume(&others);
-    let resp = kv.range(with(get(), "x-max-staleness-ms: 1000")).await.unwrap();
+    let bounded = async || kv.range(with(get(), "x-max-staleness-ms: 1000")).await;
+    let resp = until("a bounded read", bounded).await;
     assert_eq!(resp.into_inner().kvs.len(), 1);
 }

@@ -10,14 +10,16 @@ use std::{
     net::TcpStream,
     path::{Path, PathBuf, absolute},
     process::Command,
-    time::Duration,
 };
 
 use etcd_client::{
     AlarmAction, AlarmOptions, AlarmType, Client, Error, GetOptions, LeaseGrantOptions,
     LeaseTimeToLiveOptions, Permission, PermissionType, PutOptions, UserAddOptions, WatchOptions,
 };
-use testkit::members::{Cluster, Setup};
+use testkit::{
+    members::{Cluster, Setup},
+    wait::DEADLINE,
+};
 
 /// The format that this build writes, except on witnesses. Changing it requires a fixture of the
 /// old format.
@@ -268,7 +270,7 @@ async fn rejects_data_dir_of_newer_format() {
 async fn rejects_peer_with_newer_format() {
     let cluster = Setup::new(1).start().await;
     let mut peer = TcpStream::connect(cluster.peer_address(0)).unwrap();
-    peer.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    peer.set_read_timeout(Some(DEADLINE)).unwrap();
     let mut hello = b"\0orrery\n".to_vec();
     hello.extend(999_u16.to_le_bytes());
     hello.extend(6_u16.to_le_bytes());

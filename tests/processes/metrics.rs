@@ -202,6 +202,7 @@ async fn traffic(cluster: &Cluster, member: usize) {
     renewals.message().await.unwrap().unwrap();
     client.lease_revoke(lease).await.unwrap();
     let mut watch = client.watch("key", None).await.unwrap();
+    assert!(watch.message().await.unwrap().unwrap().created());
     let put = client.put("key", "value", None).await.unwrap();
     while watch.message().await.unwrap().unwrap().events().is_empty() {}
     client.compact(put.header().unwrap().revision() - 1, None).await.unwrap();

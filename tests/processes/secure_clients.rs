@@ -11,7 +11,7 @@ use etcd_client::{
 use members::{Cluster, Setup};
 use testkit::{
     members,
-    wait::{DEADLINE, until},
+    wait::{DEADLINE, expect, until},
 };
 use tokio::time::{sleep, timeout};
 use tonic::Code;
@@ -21,6 +21,8 @@ const TOKEN_TTL: Duration = Duration::from_secs(10);
 /// Starts a cluster with the users `root` and `app`. `app` has access only to the prefix `app/`.
 async fn start(flags: &[&str]) -> Cluster {
     let mut setup = Setup::secure(3);
+    // At the default cost, logins time out on a busy machine.
+    setup.flags.push("--bcrypt-cost=4".to_owned());
     setup.flags.extend(flags.iter().map(|&flag| flag.to_owned()));
     let cluster = setup.start().await;
     let mut client = cluster.client(0).await;
@@ -45,6 +47,10 @@ fn options(cluster: &Cluster, user: &str) -> ConnectOptions {
 
 async fn connect(cluster: &Cluster, user: &str) -> Client {
     Client::connect(cluster.endpoints(), Some(options(cluster, user))).await.unwrap()
+}
+
+async fn connect_to(cluster: &Cluster, i: usize, user: &str) -> Client {
+    Client::connect([cluster.endpoint(i)], Some(options(cluster, user))).await.unwrap()
 }
 
 #[track_caller]
@@ -84,11 +90,11 @@ async fn permitted_requests_succeed() {
     }
     assert_eq!(values, [b"1", b"2"]);
 
-    let lease = app.lease_grant(60, None).await.unwrap().id();
+    let lease = app.lease_grant(600, None).await.unwrap().id();
     app.put("app/leased", "", Some(PutOptions::new().with_lease(lease))).await.unwrap();
     let (mut keeper, mut renewals) = app.lease_keep_alive(lease).await.unwrap();
     keeper.keep_alive().await.unwrap();
-    assert_eq!(renewals.message().await.unwrap().unwrap().ttl(), 60);
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl(), 600);
     let with_keys = LeaseTimeToLiveOptions::new().with_keys();
     let resp = app.lease_time_to_live(lease, Some(with_keys)).await.unwrap();
     assert_eq!(resp.keys(), [b"app/leased"]);
@@ -102,13 +108,19 @@ async fn permitted_requests_succeed() {
 async fn locks_and_elections_respect_permissions() {
     let cluster = start(&[]).await;
     let (mut app, mut other) = (connect(&cluster, "app").await, connect(&cluster, "app").await);
-    let lease = app.lease_grant(60, None).await.unwrap().id();
+    let lease = app.lease_grant(600, None).await.unwrap().id();
     let owned = LockOptions::new().with_lease(lease);
     let held = app.lock("app/lock", Some(owned.clone())).await.unwrap();
-    let mut waiter = tokio::spawn(async move { other.lock("app/lock", None).await.map(|_| other) });
-    assert!(timeout(Duration::from_millis(300), &mut waiter).await.is_err(), "lock not held");
-    app.unlock(held.key()).await.unwrap();
-    let mut other = timeout(DEADLINE, waiter).await.unwrap().unwrap().unwrap();
+    let mut contender = other.clone();
+    let waiter = tokio::spawn(async move { contender.lock("app/lock", None).await });
+    until("a second key in the queue", async || {
+        let queue = app.get("app/lock/", Some(GetOptions::new().with_prefix())).await.unwrap();
+        expect(queue.count() == 2, queue.count())
+    })
+    .await;
+    let released = app.unlock(held.key()).await.unwrap().header().unwrap().revision();
+    let acquired = waiter.await.unwrap().unwrap().header().unwrap().revision();
+    assert!(acquired >= released, "acquired at revision {acquired}, released at {released}");
     assert_status(
         app.lock("other/lock", Some(owned)).await,
         Code::Unknown,
@@ -151,7 +163,8 @@ async fn denies_unpermitted_requests() {
     );
     // The certificate's common name is not a user.
     assert_denied(cluster.client(0).await.put("app/a", "", None).await);
-    let mut root = connect(&cluster, "root").await;
+    // Another member may apply the change later.
+    let mut root = connect_to(&cluster, 0, "root").await;
     root.put("other", "", None).await.unwrap();
     root.auth_disable().await.unwrap();
     cluster.client(0).await.put("app/a", "", None).await.unwrap();
@@ -162,17 +175,21 @@ async fn clients_reauthenticate_after_token_expiry() {
     let cluster = start(&["--auth-token-ttl=10"]).await;
     let mut fresh = connect(&cluster, "app").await;
     let stale = options(&cluster, "app").with_auto_token_refresh(false);
-    let mut stale = Client::connect(cluster.endpoints(), Some(stale)).await.unwrap();
-    let mut watch = fresh.watch("app/a", None).await.unwrap();
-    let lease = fresh.lease_grant(60, None).await.unwrap().id();
+    // One member, because each counts the TTL from when it has applied the login.
+    let mut stale = Client::connect([cluster.endpoint(0)], Some(stale)).await.unwrap();
+    let mut watch = open(&mut fresh, "app/a").await;
+    let lease = fresh.lease_grant(600, None).await.unwrap().id();
     for round in 0..2 {
-        stale.get("app/a", None).await.unwrap();
+        until("a read with a new token", async || {
+            stale.refresh_token().await?;
+            stale.get("app/a", None).await
+        })
+        .await;
         let (mut keeper, mut renewals) = fresh.lease_keep_alive(lease).await.unwrap();
         sleep(TOKEN_TTL + Duration::from_secs(2)).await;
         fresh.put("app/a", format!("{round}"), None).await.unwrap();
         let text = "etcdserver: invalid auth token";
         assert_status(stale.get("app/a", None).await, Code::Unauthenticated, text);
-        stale.refresh_token().await.unwrap();
         // Every keep-alive is checked against its stream's token; a watch outlasts it.
         keeper.keep_alive().await.unwrap();
         assert_status(renewals.message().await, Code::Unauthenticated, text);
@@ -199,11 +216,9 @@ async fn open(client: &mut Client, key: &str) -> WatchStream {
 
 #[tokio::test]
 async fn revocation_cancels_only_the_affected_streams_and_watchers() {
-    let cluster = start(&["--bcrypt-cost=4"]).await;
+    let cluster = start(&[]).await;
     // One member, because another may not have applied the latest change yet.
-    let connect = async |user| {
-        Client::connect([cluster.endpoint(0)], Some(options(&cluster, user))).await.unwrap()
-    };
+    let connect = async |user| connect_to(&cluster, 0, user).await;
     let (mut root, mut app) = (connect("root").await, connect("app").await);
     root.role_add("guest").await.unwrap();
     root.role_grant_permission("guest", Permission::read("public")).await.unwrap();
@@ -286,10 +301,10 @@ async fn tokens_leases_and_watches_survive_leader_loss() {
     let mut app = connect(&cluster, "app").await;
     let lease = app.lease_grant(300, None).await.unwrap().id();
     app.put("app/leased", "", Some(PutOptions::new().with_lease(lease))).await.unwrap();
-    let survivor = [cluster.endpoint((leader + 1) % 3)];
-    let mut follower = Client::connect(survivor, Some(options(&cluster, "app"))).await.unwrap();
+    let mut follower = connect_to(&cluster, (leader + 1) % 3, "app").await;
     let prefix = WatchOptions::new().with_prefix();
     let mut watch = follower.watch("app/w/", Some(prefix)).await.unwrap();
+    assert!(next(&mut watch).await.unwrap().created());
 
     let mut written = BTreeSet::new();
     write(&mut app, &mut written, 50).await;

@@ -17,7 +17,7 @@ use testkit::{
     machine::{announce, skip},
     members::{Cluster, Setup},
     peers,
-    wait::until,
+    wait::{expect, until},
 };
 
 fn orrery(arguments: &[&str]) -> Output {
@@ -64,12 +64,13 @@ async fn follows_a_cluster_down_to_one_member(mut cluster: Cluster, release: &st
         &["The quorum is lost: 1 of 3", "m1: no response", "m2: not running"],
     )
     .await;
-    let json = orrery(&["status", flags[0], flags[1], "-w", "json"]).stdout;
-    let json: Value = serde_json::from_slice(&json).unwrap();
-    assert_eq!(
-        (&json["verdict"], &json["findings"][0]["code"]),
-        (&"not-serving".into(), &"no-quorum".into())
-    );
+    until("the status as JSON", async || {
+        let json = orrery(&["status", flags[0], flags[1], "-w", "json"]).stdout;
+        let json: Value = serde_json::from_slice(&json).unwrap();
+        let code = &json["findings"][0]["code"];
+        expect(json["verdict"] == "not-serving" && code == "no-quorum", &json)
+    })
+    .await;
     cluster.kill(&[0, 1]);
     shows(&flags, 2, &["No member responds", "connection refused"]).await;
 }

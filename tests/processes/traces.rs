@@ -15,7 +15,10 @@ use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::Channel;
 
 use collector::{Collector, SpanData};
-use testkit::members::{Cluster, Setup};
+use testkit::{
+    members::{Cluster, Setup},
+    wait::{expect, until},
+};
 
 /// Trace and parent IDs from the W3C Trace Context example.
 const TRACE: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
@@ -23,9 +26,6 @@ const CALLER: u64 = 0xb7ad_6b71_6920_3331;
 
 /// The sampling rate, per million, that records every trace.
 const SAMPLE_ALL: u32 = 1_000_000;
-
-/// Latency bound that shows nothing waits for the collector, whose export timeout is 10 s.
-const MAX_DELAY: Duration = Duration::from_secs(9);
 
 fn flags(collector: SocketAddr, rate: u32) -> Vec<String> {
     vec![
@@ -39,10 +39,10 @@ fn flags(collector: SocketAddr, rate: u32) -> Vec<String> {
 /// Starts a cluster that exports to `collector`. `rate` applies to requests without a sampling
 /// decision from the caller.
 async fn traced(size: usize, collector: SocketAddr, rate: u32, delay: Duration) -> Cluster {
-    let mut setup = Setup::new(size);
+    let mut setup = Setup::new(size).with_stable_leader();
     setup.flags = flags(collector, rate);
     // A standard OpenTelemetry variable, which etcd's exporter also honours.
-    setup.environment = vec![("OTEL_BSP_SCHEDULE_DELAY".to_owned(), delay.as_millis().to_string())];
+    setup.environment.push(("OTEL_BSP_SCHEDULE_DELAY".to_owned(), delay.as_millis().to_string()));
     setup.start().await
 }
 
@@ -172,7 +172,7 @@ async fn follower_read_traces_read_index_on_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_without_tracing_propagates_context() {
     let (collector, address) = Collector::start().await;
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Setup::new(3).with_stable_leader().start().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     cluster.stop(follower).await;
@@ -236,22 +236,29 @@ async fn full_rate_traces_all_requests_and_flushes_on_stop() {
     assert_eq!(traces.len(), 11);
 }
 
-/// Produces more spans than the export queue holds, so that some are dropped.
-const MANY_PUTS: usize = 800;
+/// The exporter's limits: spans in its queue, spans per export, and seconds per export.
+const QUEUE_SPANS: u64 = 2048;
+const BATCH_SPANS: u64 = 512;
+const EXPORT_SECS: u64 = 10;
 
+/// A put has at least these spans: the call, `put`, `append`, `apply` and `answer`.
+const SPANS_PER_PUT: u64 = 5;
+
+/// A member that waited for the collector would free one batch per export timeout. Its puts could
+/// not get ahead of that rate, and its shutdown would take so long that it would be forced.
 async fn check_nonblocking(collector: SocketAddr) -> Cluster {
-    let mut cluster = traced(1, collector, SAMPLE_ALL, Duration::from_millis(20)).await;
-    let mut kv = kv(&cluster, 0).await;
-    let mut slowest = Duration::ZERO;
-    for _ in 0..MANY_PUTS {
-        let start = Instant::now();
-        kv.put(put("key")).await.unwrap();
-        slowest = slowest.max(start.elapsed());
-    }
-    assert!(slowest < MAX_DELAY, "a put took {slowest:?}");
     let start = Instant::now();
+    let mut cluster = traced(1, collector, SAMPLE_ALL, Duration::from_millis(20)).await;
+    let (kv, mut spans) = (kv(&cluster, 0).await, 0);
+    until("more spans than the exporter can hold", async || {
+        let puts = (0..100).map(async |_| kv.clone().put(put("key")).await.unwrap());
+        spans += SPANS_PER_PUT * futures::future::join_all(puts).await.len() as u64;
+        let exports = 2 + start.elapsed().as_secs() / EXPORT_SECS;
+        expect(spans > QUEUE_SPANS + exports * BATCH_SPANS, spans)
+    })
+    .await;
     cluster.stop(0).await;
-    assert!(start.elapsed() < MAX_DELAY, "the stop took {:?}", start.elapsed());
+    assert!(!cluster.log(0).contains("shutdown timed out"), "{}", cluster.log(0));
     cluster
 }
 

@@ -163,6 +163,7 @@ fn up_verify_restart_and_down() {
     let killed = ["eastus2-0", "wan"];
     for name in killed {
         kill(Pid::from_raw(before[name]), Signal::SIGKILL).unwrap();
+        wait_exit(before[name]);
     }
     cluster.run(&["up", "--regions", "eastus,eastus2,centralus"]);
     for (name, pid) in cluster.processes() {

@@ -16,7 +16,7 @@ use tonic::{
 
 use testkit::{
     members::{Cluster, Setup},
-    wait::{DEADLINE, until},
+    wait::{DEADLINE, expect, until},
 };
 
 /// Starts member `i`, which has no quorum, and connects to it.
@@ -109,7 +109,12 @@ async fn crash_without_quorum_undoes_no_change_of_access() {
 
     let channel = start_alone(&mut cluster, 0).await;
     assert_serves_nothing(&channel).await;
-    assert_eq!(exit_status(&["status", "--user=root:wrong"]), Some(3), "a denial is no outage");
+    // A member that responds late counts as an outage.
+    until("a denial, which is no outage", async || {
+        let code = exit_status(&["status", "--user=root:wrong"]);
+        expect(code == Some(3), format!("{code:?}"))
+    })
+    .await;
     let anonymous = recover(&channel, "").await.unwrap_err();
     assert_eq!(anonymous.message(), "etcdserver: user name is empty");
     recover(&channel, "password").await.unwrap();

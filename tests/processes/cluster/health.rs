@@ -15,7 +15,11 @@ use tonic_health::pb::{
 };
 
 use super::stalls::one_stalling;
-use testkit::{http, members::Cluster, wait::until};
+use testkit::{
+    http,
+    members::Cluster,
+    wait::{DEADLINE, until},
+};
 
 const REDIRECTED: &str = "there is no connection available";
 const READY: &str = "ready to serve client requests";
@@ -28,7 +32,7 @@ async fn go_channel(cluster: &Cluster, i: usize) -> Channel {
 
 async fn failed_put(mut client: KvClient<Channel>) -> Status {
     let mut request = Request::new(PutRequest { key: "refused".into(), ..PutRequest::default() });
-    request.set_timeout(Duration::from_secs(4));
+    request.set_timeout(DEADLINE);
     client.put(request).await.unwrap_err()
 }
 

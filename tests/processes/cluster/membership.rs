@@ -306,7 +306,7 @@ async fn lagging_member_catches_up_by_snapshot() {
 
 #[tokio::test]
 async fn move_leader_transfers_leadership() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Setup::new(3).with_stable_leader().start().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let via = cluster.endpoint(leader);
@@ -326,23 +326,19 @@ async fn move_leader_transfers_leadership() {
 #[tokio::test]
 async fn leader_transfers_leadership_on_shutdown() {
     let _lock = machine::exclusive();
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Setup::new(3).with_stable_leader().start().await;
     let mut transfers = [0; 3];
     for _ in 0..machine::fault_rounds() {
-        let follower = (cluster.leader().await + 1) % 3;
+        let leader = cluster.leader().await;
+        let follower = (leader + 1) % 3;
         let load = Load::start(vec![cluster.channel(follower).await], LIGHT);
         load.wait_writes(20).await;
-        let leader = (follower + 2) % 3;
-        // On a busy machine, leadership may have moved.
-        if cluster.leader().await == leader {
-            cluster.stop(leader).await;
-            load.wait_writes(20).await;
-            transfers[leader] += 1;
-            let logged = cluster.log(leader).matches("transferred leadership").count();
-            assert_eq!(logged, transfers[leader]);
-            cluster.restart(&[leader]).await.unwrap();
-        }
+        cluster.stop(leader).await;
+        load.wait_writes(20).await;
+        transfers[leader] += 1;
+        let logged = cluster.log(leader).matches("transferred leadership").count();
+        assert_eq!(logged, transfers[leader]);
+        cluster.restart(&[leader]).await.unwrap();
         load.finish().await.assert_kept(cluster.channel(follower).await).await;
     }
-    assert_ne!(transfers, [0; 3], "leadership was never stable");
 }

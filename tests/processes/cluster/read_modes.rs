@@ -1,9 +1,9 @@
 //! `orrery read-mode` against real members.
 
-use std::{cell::Cell, fs, path::Path, time::Duration};
+use std::{cell::Cell, fs, path::Path};
 
 use super::listed::Listed;
-use testkit::wait::until;
+use testkit::wait::{expect, until};
 
 async fn start(flags: &[&str]) -> Listed {
     let mut listed = Listed::prepare(3, 3);
@@ -86,12 +86,12 @@ async fn closed_timestamps_alone_cause_no_upload() {
     listed.succeeds("read-mode set commit-wait").await;
     let objects = || count_files(&listed.path("backup"));
     let index = async || listed.cluster.client(0).await.status().await.unwrap().raft_index();
-    let idle = until("20 entries without an upload", async || {
-        let before = (objects(), index().await);
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let after = (objects(), index().await);
-        let is_idle = after.0 == before.0 && after.1 >= before.1 + 20;
-        is_idle.then_some(after.0).ok_or(format!("{before:?}, then {after:?}"))
+    // An entry is written every 50 ms, so these span several of the backup's 250 ms ticks.
+    let idle = until("40 entries without an upload", async || {
+        let (before, last) = (objects(), index().await + 40);
+        until("40 entries", async || expect(index().await >= last, "fewer")).await;
+        let after = objects();
+        expect(after == before, format!("{before} objects, then {after}")).map(|()| after)
     })
     .await;
     listed.put(0, "k").await;

@@ -57,10 +57,10 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
     // The replica serves the whole API, including linearizable reads.
     let mut client = cluster.client(reader).await;
     assert!(client.status().await.unwrap().is_learner());
-    let lease = client.lease_grant(60, None).await.unwrap().id();
+    let lease = client.lease_grant(600, None).await.unwrap().id();
     let (mut keeper, mut renewals) = client.lease_keep_alive(lease).await.unwrap();
     keeper.keep_alive().await.unwrap();
-    assert_eq!(renewals.message().await.unwrap().unwrap().ttl(), 60);
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl(), 600);
     client.put("k", "1", Some(PutOptions::new().with_lease(lease))).await.unwrap();
     let with_keys = LeaseTimeToLiveOptions::new().with_keys();
     let ttl = client.lease_time_to_live(lease, Some(with_keys)).await.unwrap();
@@ -69,6 +69,7 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
     let read = client.get("k", None).await.unwrap();
     assert_eq!(read.kvs()[0].value_str().unwrap(), "2");
     let mut watch = client.watch("k", None).await.unwrap();
+    assert!(watch.message().await.unwrap().unwrap().created());
     cluster.client(1).await.put("k", "3", None).await.unwrap();
     assert_eq!(next_value(&mut watch).await, "3");
 
