@@ -14,7 +14,7 @@ async fn cluster(flags: &[&str]) -> Option<Cluster> {
         testkit::machine::skip("etcd has another storage engine");
         return None;
     }
-    let mut setup = Setup::new(3);
+    let mut setup = Setup::new(3).with_stable_leader();
     setup.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
     // These tests cover etcd's checks. Orrery's digest check would stop the member first.
     setup.flags.push("--digest-interval=0s".to_owned());

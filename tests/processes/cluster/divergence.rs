@@ -85,7 +85,7 @@ async fn reverted_follower_exits_and_cannot_restart() {
 /// Like a VM snapshot: the start counter does not reveal the revert.
 #[tokio::test]
 async fn follower_reverted_to_live_image_exits() {
-    let (mut cluster, [_, reverted, other]) = start_three(Setup::new(3)).await;
+    let (mut cluster, [_, reverted, other]) = start_three(Setup::new(3).with_stable_leader()).await;
     let image = TempDir::new().unwrap();
     crash_copy(cluster.data_dir(reverted), image.path());
     // With the other follower stopped, the write needs this one's acknowledgement.

@@ -5,7 +5,7 @@ use etcd_client::{Client, GetOptions, Txn, TxnOp};
 
 use testkit::{
     machine::skip,
-    members::Cluster,
+    members::Setup,
     wait::{expect, until},
 };
 
@@ -21,7 +21,7 @@ async fn read_locally(client: &mut Client) -> (String, [u64; 2]) {
 
 #[tokio::test]
 async fn stale_read_carries_applied_term() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Setup::new(3).with_stable_leader().start().await;
     let slow = (cluster.leader().await + 1) % 3;
     cluster.stop(slow).await;
     cluster.set_environment(&[("FAILPOINTS", "apply-stalled=pause")]);
