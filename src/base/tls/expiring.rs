@@ -123,3 +123,35 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Expiring<S> {
         self.valid(cx)?.poll_shutdown(cx)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, DuplexStream, duplex};
+
+    use super::*;
+
+    /// Returns a stream that expires after `lifetime`, and its other end, which stays silent.
+    fn expiring_in(lifetime: Duration) -> (Expiring<DuplexStream>, DuplexStream) {
+        let (stream, other) = duplex(1);
+        (Expiring::new(stream, Some(Expiry { unix_ms: now_ms() }.plus(lifetime))), other)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn read_fails_as_soon_as_the_certificate_expires() {
+        const LIFETIME: Duration = Duration::from_millis(50);
+        let (mut stream, _other) = expiring_in(LIFETIME);
+        // Starts the timer.
+        let _ = stream.read_u8().now_or_never();
+        // The wall clock cannot be paused, so both clocks advance by the lifetime.
+        std::thread::sleep(LIFETIME);
+        tokio::time::sleep(LIFETIME + Duration::from_millis(1)).await;
+        let error = stream.read_u8().now_or_never().expect("the read has ended").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn read_waits_while_the_certificate_is_valid() {
+        let (mut stream, _other) = expiring_in(Duration::from_hours(24));
+        assert!(tokio::time::timeout(2 * CLOCK_INTERVAL, stream.read_u8()).await.is_err());
+    }
+}

@@ -32,11 +32,20 @@ impl Cluster {
         self.wait_log_from(i, 0, what, is_done).await
     }
 
+    /// Like [`Cluster::wait_log_until`], for the log of the member's latest process.
+    pub async fn wait_process_log_until(
+        &self,
+        i: usize,
+        what: &str,
+        is_done: impl Fn(&str) -> bool,
+    ) -> String {
+        self.wait_log_from(i, self.members[i].log_offset, what, is_done).await
+    }
+
     /// Waits until the member's latest process has logged `text`. Returns its log before that text,
     /// which is complete.
     pub async fn wait_process_log(&self, i: usize, text: &str) -> String {
-        let offset = self.members[i].log_offset;
-        let mut log = self.wait_log_from(i, offset, text, |log| log.contains(text)).await;
+        let mut log = self.wait_process_log_until(i, text, |log| log.contains(text)).await;
         log.truncate(log.find(text).expect("the wait has found it"));
         log
     }

@@ -1,14 +1,11 @@
 //! Recovery from a disk filled by client writes: delete, compact, defragment and disarm must always
 //! restore writes.
 
-use std::time::Duration;
-
 use etcd_client::{
     AlarmAction, AlarmOptions, AlarmType, Client, CompactionOptions, DeleteOptions, Error,
     GetOptions, Txn, TxnOp,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use tokio::time::sleep;
 
 use testkit::{
     disk::Disk,
@@ -80,8 +77,12 @@ impl Fixture {
             client.alarm(AlarmAction::Deactivate, alarm.alarm(), Some(options)).await.unwrap();
         }
         client.put("again", "", None).await.unwrap();
-        // Each member checks its disk twice a second.
-        sleep(Duration::from_millis(1500)).await;
+        // A member raises the alarm again as long as its check of the disk finds too little space.
+        let has_space =
+            |log: &str| log.rfind("is nearly full") <= log.rfind("no longer nearly full");
+        for i in self.cluster.indices() {
+            self.cluster.wait_process_log_until(i, "that the disk has space", has_space).await;
+        }
         client.put("again", "", None).await.unwrap();
     }
 }

@@ -133,7 +133,6 @@ fn with_releases(sh: &Shell, kind: &str) -> anyhow::Result<()> {
         .args(if named.is_empty() { scenarios_in(sh, kind)? } else { named })
         .env("FAULTS_LIBRARY", library)
         .env("EARLIER_BIN", work.path())
-        .env("SECONDS_MAX", option_or(sh, "SECONDS_MAX", "480"))
         .run()?;
     Ok(())
 }
