@@ -3,6 +3,7 @@
 
 pub mod audit;
 pub mod auth;
+mod background;
 pub mod compaction;
 pub mod encryption;
 mod error;
@@ -25,6 +26,7 @@ pub mod version;
 
 pub use audit::{AuditEvent, AuditedWatch, Auditor};
 pub use auth::{Authenticator, PresentedCredentials, ReadAccess, RequiredRole};
+pub use background::BackgroundTasks;
 pub use error::{Error, RecoveryError, status};
 pub use health::{HealthMonitor, HealthState, Service};
 pub use lease::{Leases, TimeToLive};

@@ -1,8 +1,9 @@
 //! Proposes commands to Raft. This is the last stage with access to clocks and randomness, so every
 //! non-deterministic input of a command is fixed here.
 
-pub mod epoch_fence;
+mod epoch_fence;
 pub(crate) mod forward;
+pub mod handler;
 pub(crate) mod operation;
 pub mod pending;
 

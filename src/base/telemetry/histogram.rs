@@ -41,10 +41,12 @@ impl Histogram {
     }
 
     /// Records a duration in seconds.
+    #[inline]
     pub fn observe(&self, took: Duration) {
         self.add(took.as_secs_f64());
     }
 
+    #[inline]
     pub fn add(&self, value: f64) {
         let inner = &*self.0;
         let bucket = inner.bounds.partition_point(|bound| *bound < value);

@@ -1,13 +1,8 @@
 //! Handles peer requests, whether they arrive over the network or from this process.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::ready, sync::Arc};
 
-use bytes::Bytes;
-use futures::FutureExt;
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    time::{sleep, timeout},
-};
+use futures::{FutureExt, future::BoxFuture};
 
 use crate::{
     admin::AdminRpcHandler,
@@ -21,10 +16,10 @@ use base::{
     proto::peer::{
         CampaignReply, HeldVote, LeaseOrderReply, LeaseRenewReply, LeaseTimeToLiveReply,
         LeasesRenewReply, LogSharedReply, MemberHealthReply, MemberPromoteReply, NotLeader,
-        Propose, ProposeOnce, ProposeReply, ReadIndexReply, Trace, reply::Reply, request::Request,
+        ReadIndexReply, reply::Reply, request::Request,
     },
     sync::watch,
-    types::{LeaseId, MemberId, TraceContext},
+    types::{LeaseId, MemberId},
 };
 use migration::MigrationSender;
 use node::{
@@ -32,28 +27,10 @@ use node::{
     health::HealthMonitor,
     lease::lessor::Lessor,
     peer_rpc::{leader_client::LocalHandler, versions::PeerVersions},
-    proposal::epoch_fence::EpochFence,
+    proposal::handler::ProposalHandler,
     rate_limit::LocalUsage,
 };
-use raft::{ApplyProgress, ProposeError, Raft, ReadError, VoteReport};
-
-/// Maximum number of committed but unapplied entries before new proposals must wait.
-const APPLY_GAP_MAX: u64 = 5000;
-
-/// Time that proposals wait for apply to catch up before being rejected; etcd rejects them
-/// immediately. Shorter than the request timeout, so the client learns that nothing was written.
-const APPLY_GAP_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Maximum command bytes in flight at the leader, from all members: twice the per-member limit.
-/// Bounds the log's memory use while its disk is slow.
-const BYTES_PROPOSED_MAX: usize = 128 << 20;
-
-/// Maximum bytes that wait for the leader's log writer. Followers commit without the leader's disk,
-/// so the bytes in flight do not bound that queue.
-const LOG_QUEUE_BYTES_MAX: usize = BYTES_PROPOSED_MAX;
-
-/// Interval between checks of a full log queue.
-const LOG_QUEUE_POLL: Duration = Duration::from_millis(20);
+use raft::{Raft, ReadError, VoteReport};
 
 type Services = (PeerVersions, MigrationSender, LocalUsage, AdminRpcHandler, HealthMonitor);
 
@@ -67,8 +44,7 @@ pub(crate) struct PeerRequestHandler {
     placement: Placement,
     tuner: ElectionTimeoutTuner,
     pub(super) recovery: QuorumRecovery,
-    in_flight: Arc<Semaphore>,
-    fence: EpochFence,
+    proposals: Arc<ProposalHandler>,
     versions: PeerVersions,
     resolver: PeerAddressResolver,
     migration: MigrationSender,
@@ -85,7 +61,7 @@ impl PeerRequestHandler {
         (placement, tuner, recovery): (Placement, ElectionTimeoutTuner, QuorumRecovery),
         (versions, migration, usage, admin, health): Services,
     ) -> PeerRequestHandler {
-        let in_flight = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
+        let proposals = Arc::new(ProposalHandler::new(raft.clone()));
         let resolver = PeerAddressResolver::new(&raft, &versions);
         PeerRequestHandler {
             participants: raft.participants(),
@@ -95,8 +71,7 @@ impl PeerRequestHandler {
             placement,
             tuner,
             recovery,
-            in_flight,
-            fence: EpochFence::default(),
+            proposals,
             versions,
             resolver,
             migration,
@@ -109,23 +84,33 @@ impl PeerRequestHandler {
     /// Returns a handler for the requests that this member sends to itself.
     pub(crate) fn local_handler(&self) -> LocalHandler {
         let handler = Arc::new(self.clone());
-        Arc::new(move |from, request| {
-            let handler = handler.clone();
-            async move { handler.handle(from, request).await }.boxed()
-        })
+        Arc::new(move |from, request| handler.handle(from, request))
     }
 
-    pub(crate) async fn handle(&self, from: MemberId, request: Request) -> Reply {
-        let not_leader = Reply::NotLeader(NotLeader {});
+    /// Checks that this member serves the request of `from`, and returns the future of its reply.
+    pub(crate) fn handle(
+        self: &Arc<Self>,
+        from: MemberId,
+        request: Request,
+    ) -> BoxFuture<'static, Reply> {
         if self.placement.is_witness() && needs_keys(&request) {
-            return not_leader;
+            return ready(Reply::NotLeader(NotLeader {})).boxed();
         }
         if needs_membership(&request) && !self.is_member(from) {
-            return refusal(&request);
+            return ready(refusal(&request)).boxed();
         }
         match request {
-            Request::Propose(propose) => Reply::Propose(self.propose(propose).await),
-            Request::ProposeOnce(req) => Reply::ProposeOnce(self.propose_once(from, req).await),
+            // Every write passes here, so proposals avoid the large future of the other requests.
+            Request::Propose(propose) => self.proposals.clone().on_propose(propose),
+            Request::ProposeOnce(req) => self.proposals.clone().on_propose_once(from, req),
+            request => self.clone().reply(from, request).boxed(),
+        }
+    }
+
+    async fn reply(self: Arc<Self>, from: MemberId, request: Request) -> Reply {
+        let not_leader = Reply::NotLeader(NotLeader {});
+        match request {
+            Request::Propose(_) | Request::ProposeOnce(_) => unreachable!("`handle` takes these"),
             Request::ReadIndex(req) => match self.raft.read_index(req.held.map(to_vote)).await {
                 Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
                 Err(ReadError::NotLeader | ReadError::NoQuorum | ReadError::Stopped) => not_leader,
@@ -200,50 +185,6 @@ impl PeerRequestHandler {
         })
     }
 
-    async fn propose(&self, propose: Propose) -> ProposeReply {
-        if !self.wait_for_storage().await {
-            return ProposeReply { overloaded: true, ..Default::default() };
-        }
-        let _permit = self.admit(&propose).await;
-        propose_reply(self.raft.propose(propose.commands, traces(&propose.traces)).await)
-    }
-
-    /// Proposes with fencing. Rejects the whole batch unless this member leads the requested term,
-    /// the connection epoch is the latest, and the sender needs no snapshot.
-    async fn propose_once(&self, from: MemberId, req: ProposeOnce) -> ProposeReply {
-        if !self.wait_for_storage().await {
-            return ProposeReply { overloaded: true, ..Default::default() };
-        }
-        let propose = req.propose.unwrap_or_default();
-        let _permit = self.admit(&propose).await;
-        let count = u32::try_from(propose.commands.len()).unwrap_or(u32::MAX);
-        let needs_snapshot = req.applied.is_some() && req.applied < self.raft.purged();
-        let conn_epoch = self.fence.get(from, req.epoch);
-        let results = {
-            let mut latest = conn_epoch.lock().await;
-            if req.connection < *latest || needs_snapshot {
-                return ProposeReply { refused: (0..count).collect(), ..Default::default() };
-            }
-            *latest = req.connection;
-            self.raft.submit_batched(req.term, propose.commands, traces(&propose.traces)).await
-        };
-        propose_reply(results.await)
-    }
-
-    /// Waits while the log or apply lags far behind, and returns whether both caught up in time.
-    async fn wait_for_storage(&self) -> bool {
-        wait_for_log(|| self.raft.queued_log_bytes()).await
-            && wait_for_apply(self.raft.applied(), self.raft.committed_index()).await
-    }
-
-    /// Waits for in-flight capacity for these commands. The wait needs no bound here, because the
-    /// proposing member has its own timeout and in-flight limit.
-    async fn admit(&self, propose: &Propose) -> Option<SemaphorePermit<'_>> {
-        let bytes: usize = propose.commands.iter().map(Bytes::len).sum();
-        let bytes = u32::try_from(bytes.min(BYTES_PROPOSED_MAX)).unwrap_or(u32::MAX);
-        self.in_flight.acquire_many(bytes).await.ok()
-    }
-
     async fn time_to_live(&self, id: i64) -> Option<LeaseTimeToLiveReply> {
         let gone = LeaseTimeToLiveReply { gone: true, ..Default::default() };
         let Some(id) = LeaseId::from_wire(id) else { return Some(gone) };
@@ -254,39 +195,6 @@ impl PeerRequestHandler {
             }
         })
     }
-}
-
-/// Waits while the log's queue is full, and returns whether it drained in time.
-async fn wait_for_log(queued_bytes: impl Fn() -> usize) -> bool {
-    let has_room = || queued_bytes() <= LOG_QUEUE_BYTES_MAX;
-    let drained = async {
-        while !has_room() {
-            sleep(LOG_QUEUE_POLL).await;
-        }
-    };
-    has_room() || timeout(APPLY_GAP_TIMEOUT, drained).await.is_ok()
-}
-
-/// Waits while apply lags far behind commit, and returns whether it caught up in time. Followers
-/// respond to clients as they apply, so this is the only backpressure on those clients.
-async fn wait_for_apply(applied: &ApplyProgress, committed: u64) -> bool {
-    let target = committed.saturating_sub(APPLY_GAP_MAX);
-    applied.index() >= target
-        || matches!(timeout(APPLY_GAP_TIMEOUT, applied.wait(target)).await, Ok(Ok(())))
-}
-
-/// Converts per-command results into the response to the proposing member.
-fn propose_reply(results: Vec<Result<(), ProposeError>>) -> ProposeReply {
-    let mut reply = ProposeReply::default();
-    for (position, result) in (0u32..).zip(results) {
-        match result {
-            // The proposing member either applies the entry or times out.
-            Ok(()) | Err(ProposeError::Restarted) => (),
-            Err(ProposeError::NotLeader) => reply.refused.push(position),
-            Err(ProposeError::Unknown) => reply.unknown.push(position),
-        }
-    }
-    reply
 }
 
 /// Returns whether `request` needs the key space. A witness that is briefly leader leaves such
@@ -352,15 +260,6 @@ fn to_vote(HeldVote { member, term, node }: HeldVote) -> VoteReport {
     VoteReport { voter: MemberId(member), term, node }
 }
 
-/// Returns the positions of traced commands, with their parent spans in this process.
-fn traces(traces: &[Trace]) -> Vec<(usize, TraceContext)> {
-    let decode = |trace: &Trace| {
-        let position = usize::try_from(trace.position).ok()?;
-        Some((position, TraceContext::decode(&trace.context)?.as_local()))
-    };
-    traces.iter().filter_map(decode).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -379,26 +278,5 @@ mod tests {
             assert!(needs_membership(&request), "{request:?}");
         }
         assert!(!needs_membership(&admin(Query::Status(Default::default()))));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn full_log_queue_delays_then_rejects_proposals() {
-        let start = tokio::time::Instant::now();
-        let draining = || LOG_QUEUE_BYTES_MAX + usize::from(start.elapsed().as_secs() < 1);
-        assert!(wait_for_log(draining).await);
-        assert_eq!(start.elapsed().as_secs(), 1);
-        assert!(!wait_for_log(|| LOG_QUEUE_BYTES_MAX + 1).await);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn apply_lag_delays_then_rejects_proposals() {
-        let applied = ApplyProgress::default();
-        assert!(wait_for_apply(&applied, APPLY_GAP_MAX).await);
-        let applying = async {
-            tokio::time::sleep(APPLY_GAP_TIMEOUT / 2).await;
-            applied.advance(100);
-        };
-        assert!(tokio::join!(wait_for_apply(&applied, APPLY_GAP_MAX + 100), applying).0);
-        assert!(!wait_for_apply(&applied, APPLY_GAP_MAX + 101).await);
     }
 }

@@ -6,7 +6,6 @@ mod open;
 use std::sync::{Arc, OnceLock};
 
 use futures::{FutureExt, future::BoxFuture};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{handles::Handles, open::OpenedStorage};
 use crate::{
@@ -34,7 +33,7 @@ use base::{
     types::Timing,
 };
 use node::{
-    Error, Freshness,
+    BackgroundTasks, Error, Freshness,
     compaction::Compactions,
     leadership::transfer_leader,
     lease::lessor::{self, Lessor},
@@ -62,8 +61,7 @@ pub struct RunningNode {
     pending: PendingProposals,
     placement: Placement,
     lessor: Lessor,
-    tasks: TaskTracker,
-    stop: CancellationToken,
+    tasks: BackgroundTasks,
 }
 
 impl RunningNode {
@@ -140,9 +138,9 @@ impl RunningNode {
         let raft_jobs =
             raft_jobs(&raft, &members, &handles.node, (&handles.placement, handles.tuner));
         let peer_jobs = connection_jobs(&raft, &members);
-        let (tasks, stop) = spawn_all([handles.tasks, jobs, store_jobs, peer_jobs, raft_jobs]);
+        let tasks = spawn_all([handles.tasks, jobs, store_jobs, peer_jobs, raft_jobs]);
         let Handles { node, placement, lessor, .. } = handles;
-        Ok(Self { node, raft, peers, members, exit_rx, pending, placement, lessor, tasks, stop })
+        Ok(Self { node, raft, peers, members, exit_rx, pending, placement, lessor, tasks })
     }
 
     /// Waits until this process has joined a quorum and caught up with it.
@@ -195,10 +193,9 @@ impl RunningNode {
     /// Stops Raft, the transport and all tasks. Transfer leadership first.
     pub async fn stop(&self) {
         self.node.admission.auditor.close().await;
-        self.stop.cancel();
+        self.tasks.cancel();
         self.raft.shut_down().await;
         self.peers.shutdown().await;
-        self.tasks.close();
         self.tasks.wait().await;
         // Pending proposals can no longer be applied locally.
         self.pending.abort_all();
@@ -355,14 +352,11 @@ fn raft_jobs(
     ]
 }
 
-/// Spawns the background tasks, which run until the returned token is cancelled.
-fn spawn_all(groups: impl IntoIterator<Item = Jobs>) -> (TaskTracker, CancellationToken) {
+fn spawn_all(groups: impl IntoIterator<Item = Jobs>) -> BackgroundTasks {
     fail::fail_point!("tasks-start-late");
-    let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-    for task in groups.into_iter().flatten() {
-        tasks.spawn(stop.clone().run_until_cancelled_owned(task));
-    }
-    (tasks, stop)
+    let tasks = BackgroundTasks::default();
+    groups.into_iter().flatten().for_each(|job| tasks.spawn(job));
+    tasks
 }
 
 async fn bind_peer_urls(peers: &Peers, urls: &[PeerUrl]) -> Result<Vec<BoundListener>, StartError> {

@@ -18,7 +18,7 @@ const PROCESSES_MAX: usize = 16;
 
 /// The latest connection epoch of each follower process. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct EpochFence(Arc<Mutex<BTreeMap<MemberId, Processes>>>);
+pub(super) struct EpochFence(Arc<Mutex<BTreeMap<MemberId, Processes>>>);
 
 type Processes = VecDeque<(u64, ConnectionEpoch)>;
 
@@ -28,7 +28,7 @@ pub(crate) type ConnectionEpoch = Arc<tokio::sync::Mutex<u64>>;
 
 impl EpochFence {
     /// Returns the connection epoch of the process of `member` identified by `process`.
-    pub fn get(&self, member: MemberId, process: u64) -> ConnectionEpoch {
+    pub(super) fn get(&self, member: MemberId, process: u64) -> ConnectionEpoch {
         let mut members = self.0.lock().expect("lock is not poisoned");
         let processes = members.entry(member).or_default();
         if let Some((_, epoch)) = processes.iter().find(|(id, _)| *id == process) {

@@ -29,6 +29,7 @@ metrics! {
 
 impl Operations {
     /// Records the time to apply an entry.
+    #[inline]
     pub fn observe_apply(&self, kind: RequestKind, succeeded: bool, took: Duration) {
         let create = || self.apply.with(["v3", &format!("{kind:?}"), &succeeded.to_string()]);
         self.apply_cache[kind as usize][usize::from(succeeded)].get_or_init(create).observe(took);
@@ -40,6 +41,7 @@ impl Operations {
     }
 
     /// Records a request's latency, from arrival to outcome.
+    #[inline]
     pub fn observe_request(&self, kind: RequestKind, succeeded: bool, took: Duration) {
         let create = || self.request.with([&format!("{kind:?}"), &succeeded.to_string()]);
         self.request_cache[kind as usize][usize::from(succeeded)].get_or_init(create).observe(took);
