@@ -1,12 +1,14 @@
 //! Generates code from `proto/` without protoc: message and service types, the command list, the
 //! newest format number, and the client API descriptors used by the JSON gateway.
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-};
+mod servers;
 
-use syn::{parse_quote, visit_mut::VisitMut};
+use std::{env, fs, path::PathBuf};
+
+use prost_build::Config;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
+
+use self::servers::WithServers;
 
 /// Relative to `src/base`, the crate that uses this build script.
 const PROTO: &str = "../../proto";
@@ -64,16 +66,28 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     );
     fs::write(out_dir.join("each_command.rs"), each_command)?;
 
+    compile_services(services)?;
+
+    let mut compiler = protox::Compiler::new([PROTO])?;
+    compiler.include_imports(true);
+    compiler.open_files(["etcd/rpc.proto", "etcd/lock.proto", "etcd/election.proto"])?;
+    fs::write(out_dir.join("client_api.bin"), compiler.encode_file_descriptor_set())?;
+    Ok(())
+}
+
+fn compile_services(files: FileDescriptorSet) -> std::io::Result<()> {
+    let mut config = Config::new();
     // Operators write these messages as JSON.
     let serde_attrs = "#[derive(serde::Serialize, serde::Deserialize)] \
                    #[serde(default, deny_unknown_fields, rename_all = \"camelCase\")]";
-    ["Budgets", "Database", "Container", "Limit"]
-        .iter()
-        .fold(tonic_prost_build::configure(), |builder, name| {
-            builder.type_attribute(format!(".orrery.{name}"), serde_attrs)
-        })
-        .bytes(".")
-        .codec_path("crate::proto::Codec")
+    for name in ["Budgets", "Database", "Container", "Limit"] {
+        config.type_attribute(format!(".orrery.{name}"), serde_attrs);
+    }
+    let clients =
+        tonic_prost_build::configure().build_server(false).codec_path("crate::proto::Codec");
+    config
+        .service_generator(Box::new(WithServers(clients.service_generator())))
+        .bytes(["."])
         // An event fans out to many watchers, so it is shared and encoded once.
         .extern_path(".mvccpb.Event", "crate::proto::SharedEvent")
         .extern_path(".mvccpb", "crate::proto::mvccpb")
@@ -93,41 +107,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         )
         // `Source` contains credentials.
         .skip_debug([".orrery.Source"])
-        .compile_fds(services)?;
-    use_native_async(&out_dir)?;
-
-    let mut compiler = protox::Compiler::new([PROTO])?;
-    compiler.include_imports(true);
-    compiler.open_files(["etcd/rpc.proto", "etcd/lock.proto", "etcd/election.proto"])?;
-    fs::write(out_dir.join("client_api.bin"), compiler.encode_file_descriptor_set())?;
-    Ok(())
-}
-
-/// Rewrites the generated service traits in `dir`, so that they are implemented without
-/// `async_trait`. Its lifetime bounds disable rustc's cache of `Send` proofs (rust-lang/rust#87012),
-/// which costs minutes in each build of the API crate.
-fn use_native_async(dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
-    for package in ["etcdserverpb", "v3lockpb", "v3electionpb", "orrery"] {
-        let path = dir.join(format!("{package}.rs"));
-        let mut file = syn::parse_file(&fs::read_to_string(&path)?)?;
-        NativeAsync.visit_file_mut(&mut file);
-        fs::write(path, prettyplease::unparse(&file))?;
-    }
-    Ok(())
-}
-
-/// Turns each `async fn` of a trait into a method that returns a `Send` future.
-struct NativeAsync;
-
-impl VisitMut for NativeAsync {
-    fn visit_trait_item_fn_mut(&mut self, method: &mut syn::TraitItemFn) {
-        if let (Some(_), syn::ReturnType::Type(_, output)) =
-            (method.sig.asyncness, &method.sig.output)
-        {
-            method.sig.output = parse_quote!(-> impl Future<Output = #output> + std::marker::Send);
-            method.sig.asyncness = None;
-        }
-    }
+        .compile_fds(files)
 }
 
 /// Returns prost's variant name for a field: `DeleteRange` for `delete_range`.

@@ -69,7 +69,8 @@ const STATUS_CONSTRUCTORS: &[&str] = &[
     "with_metadata",
     "from_error",
 ];
-const STATUS_FILES: [&str; 2] = ["src/api/grpc/status.rs", "src/node/error/status.rs"];
+const STATUS_FILES: [&str; 3] =
+    ["src/api/grpc/status.rs", "src/node/error/status.rs", "src/base/proto/server.rs"];
 /// `member::Status` is unrelated: it is the member's own status.
 const OTHER_STATUS: &str = "src/member";
 
@@ -284,7 +285,7 @@ fn check_patterns(code: &str, errors: &mut Violations<'_>) {
     if !is_under(&path, &STATUS_FILES) && !path.starts_with(OTHER_STATUS) {
         for constructor in STATUS_CONSTRUCTORS {
             for pos in occurrences(code, &format!("Status::{constructor}(")) {
-                errors.add(pos, format!("only {} may create a status", STATUS_FILES.join(" and ")));
+                errors.add(pos, format!("only {} may create a status", STATUS_FILES.join(", ")));
             }
         }
     }

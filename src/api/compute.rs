@@ -22,12 +22,12 @@ static LARGE_POOL: LazyLock<Runtime> = LazyLock::new(|| pool("compute-large"));
 
 /// Runs `work` on another thread. It must not wait for I/O or use RocksDB, since the thread is not
 /// joined at exit. Work that has not started is skipped if the future is dropped.
-pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     run_on(&POOL, work).await
 }
 
 /// Like [`run`], for work whose duration grows with `bytes`. Short work runs inline.
-pub(crate) async fn run_sized<T: Send + 'static>(
+pub async fn run_sized<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {

@@ -49,9 +49,11 @@ mod watch;
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::service::Routes;
+use tonic::{body::Body, service::Routes};
 
+pub(crate) use self::interceptor::is_grpc;
 use self::{
     admission::CallAdmission,
     admitted_kv::AdmittedKv,
@@ -73,27 +75,23 @@ use self::{
 };
 pub use self::{
     consistency::{ListenerDefault, ReadDefaults},
-    credentials::CertificateName,
+    credentials::{CertificateName, for_gateway, from_http as request_credentials},
     interceptor::FastPath,
     maintenance::{ALLOW_STALE_HEADER, LOGIN_HEADER},
     metrics::{Metrics, MetricsLevel},
-};
-pub(crate) use self::{
-    credentials::{for_gateway, from_http as request_credentials},
-    interceptor::is_grpc,
-    slow_log::slow_calls,
+    slow_log::{SlowCall, slow_calls},
 };
 use base::proto::{
-    etcdserverpb::{
-        auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
-        lease_server::LeaseServer, maintenance_server::MaintenanceServer,
-    },
-    v3electionpb::election_server::ElectionServer,
-    v3lockpb::lock_server::LockServer,
+    etcdserverpb::{auth_server, cluster_server, kv_server, lease_server, maintenance_server},
+    server::{self, RpcResult},
+    v3electionpb::election_server,
+    v3lockpb::lock_server,
 };
 use member::{Admission, Node, ServingMode};
+use settings::Settings;
 
-type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
+/// The methods of a gRPC service.
+type Service = Vec<server::Method>;
 
 /// The entry points to the gRPC services.
 #[derive(Clone)]
@@ -159,7 +157,6 @@ pub fn build_routes(
     };
     let internal = Kv { policy: ReadPolicy::always_strong(node), ..kv.clone() };
     let services = Services::new(admitted(internal), lease.clone(), node, cleanup.clone());
-    let lock = Lock { services: services.clone() };
     let cluster = Cluster {
         membership: node.membership.clone(),
         admission: node.admission.clone(),
@@ -167,22 +164,24 @@ pub fn build_routes(
     };
     let watches = watch::service(node, (&header, &kv.policy));
     let maintenance = Maintenance::new(node, kv.proposals.clone(), header.clone());
-    let max_len = node.settings.message_bytes_max();
     let kv = Arc::new(admitted(kv));
-    let routes = Routes::new(KvServer::from_arc(kv.clone()).max_decoding_message_size(max_len))
-        .add_service(watches)
-        .add_service(LeaseServer::new(lease).max_decoding_message_size(max_len))
-        .add_service(AuthServer::new(auth).max_decoding_message_size(max_len))
-        .add_service(ClusterServer::new(cluster).max_decoding_message_size(max_len))
-        .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(max_len))
-        .add_service(region::service(node, &header, max_len))
-        .add_service(migration::service(node, &header))
-        .add_service(rate_limit::service(node, &header))
-        .add_service(admin::service(node, &header))
-        .add_service(diagnosis::service(node))
-        .add_service(LockServer::new(lock).max_decoding_message_size(max_len))
-        .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(max_len))
-        .add_service(health::service(node.status.health(), &stopping, cleanup));
+    let served = [
+        kv_server::methods(kv.clone()),
+        watches,
+        lease_server::methods(lease.into()),
+        auth_server::methods(auth.into()),
+        cluster_server::methods(cluster.into()),
+        maintenance_server::methods(maintenance.into()),
+        lock_server::methods(Lock { services: services.clone() }.into()),
+        election_server::methods(Election { services }.into()),
+        region::service(node, &header),
+        migration::service(node, &header),
+        rate_limit::service(node, &header),
+        admin::service(node, &header),
+        diagnosis::service(node),
+    ];
+    let health = health::service(node.status.health(), &stopping, cleanup);
+    let routes = routes(served.concat(), &node.settings).add_service(health);
     let stopping = stream_shutdown(node, &stopping, cleanup);
     let interceptor = Arc::new(interceptor(node, readiness, metrics, stopping));
     GrpcRoutes {
@@ -249,6 +248,20 @@ fn authorizer(admission: &Admission) -> AuthorizeFn {
         let admission = admission.clone();
         Box::pin(async move { admission.require(&creds, role).await })
     })
+}
+
+/// Routes calls to `methods`.
+fn routes(methods: Vec<server::Method>, settings: &Settings) -> Routes {
+    let message_bytes_max = settings.message_bytes_max();
+    let mut router = Routes::default().into_axum_router();
+    for method in methods {
+        let path = method.path();
+        let serve = move |request: axum::extract::Request| {
+            method.call(request.map(Body::new), message_bytes_max).never_error()
+        };
+        router = router.route_service(path, tower::service_fn(serve));
+    }
+    router.into()
 }
 
 fn intercepted(routes: Routes, interceptor: Arc<Interceptor>) -> axum::Router {

@@ -1,5 +1,5 @@
-//! The client API of a member: etcd's gRPC services, the JSON gateway and the HTTP endpoints.
+//! The client API of a member: etcd's gRPC services, and the listener that serves them.
 
-mod compute;
+pub mod compute;
 pub mod grpc;
 pub mod http;

@@ -13,6 +13,7 @@ pub mod mark;
 mod migration;
 mod read_mode_name;
 mod role;
+pub mod server;
 mod shareable;
 mod shared_event;
 

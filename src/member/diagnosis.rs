@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::timeout;
 
 use crate::Node;
@@ -18,7 +19,18 @@ const TIMEOUT: Duration = Duration::from_millis(1400);
 impl Node {
     /// Returns the reports for `depth`, and the rate limits if they were collected. Leaves out
     /// whatever does not respond within about 1.5 s.
-    pub async fn diagnose(&self, depth: Depth) -> (DiagnoseResponse, Option<ThroughputResponse>) {
+    pub fn diagnose(
+        &self,
+        depth: Depth,
+    ) -> BoxFuture<'_, (DiagnoseResponse, Option<ThroughputResponse>)> {
+        // Boxed, because a future is otherwise compiled in each crate that polls it.
+        Box::pin(self.collect_reports(depth))
+    }
+
+    async fn collect_reports(
+        &self,
+        depth: Depth,
+    ) -> (DiagnoseResponse, Option<ThroughputResponse>) {
         // Without the users, this member could not check the caller's role.
         let has_users = self.status.has_initial_state() && self.labels.role() != Role::Witness;
         if depth != Depth::Cluster || !has_users {

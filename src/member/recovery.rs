@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use tracing::info;
 
 use crate::{ExitReason, Options};
@@ -105,7 +105,15 @@ impl QuorumRecovery {
     ///
     /// # Errors
     /// Fails with a [`RecoveryError`], or if the store cannot be read.
-    pub async fn recover(
+    pub fn recover(
+        &self,
+        accept_data_loss: bool,
+    ) -> BoxFuture<'_, Result<RegionsForceRecoverResponse, Error>> {
+        // Boxed, because a future is otherwise compiled in each crate that polls it.
+        Box::pin(self.check_and_recover(accept_data_loss))
+    }
+
+    async fn check_and_recover(
         &self,
         accept_data_loss: bool,
     ) -> Result<RegionsForceRecoverResponse, Error> {

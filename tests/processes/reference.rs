@@ -47,7 +47,7 @@ fn flags_page_is_current() {
 #[test]
 fn metrics_page_is_current() {
     let mut page = METRICS.to_owned();
-    for (name, family) in api::http::Metrics::descriptors() {
+    for (name, family) in web::Metrics::descriptors() {
         let labels: Vec<_> = family.labels.iter().map(|label| format!("`{label}`")).collect();
         let kind = family.kind.as_str();
         page += &format!("| `{name}` | {kind} | {} | {} |\n", labels.join(", "), family.help);

@@ -74,8 +74,9 @@ fn detects_restricted_patterns() {
     let allow = "use `#[expect(..., reason = \"...\")]` instead";
     lint("src/base/tls.rs", "#[allow(dead_code)]", Some(allow));
     lint("src/node/lib.rs", "use super::super::x;", Some("use a `crate::` path"));
-    let status =
-        Some("only src/api/grpc/status.rs and src/node/error/status.rs may create a status");
+    let status = Some(
+        "only src/api/grpc/status.rs, src/node/error/status.rs, src/base/proto/server.rs may create a status",
+    );
     lint("src/api/grpc/kv.rs", "Err(Status::internal(text))", status);
     lint("src/api/http.rs", "tonic::Status::new(code, text)", status);
     lint("src/api/grpc/status.rs", "Status::new(code, text)", None);

@@ -49,8 +49,9 @@ pub(crate) const TASKS: &[Task] = &[
     task("etcdctl", "put etcdctl beside the binary of `make run`", link_etcdctl),
 ];
 
-/// The crates that requests run through, without their prefix `orrery-`.
-const REQUEST_PATH: &str = "base raft-log storage store state-machine watch-hub raft node api";
+/// The crates that requests spend their time in, without their prefix `orrery-`. The generic and
+/// `#[inline]` functions of other crates are optimized with them.
+const REQUEST_PATH: &str = "raft-log storage store state-machine watch-hub raft node api";
 
 /// The client and peer ports of `make cluster`, modelled on etcd's Procfile.
 const PORTS: [(u16, u16); 3] = [(2379, 2380), (22379, 22380), (32379, 32380)];
@@ -59,7 +60,7 @@ const PORTS: [(u16, u16); 3] = [(2379, 2380), (22379, 22380), (32379, 32380)];
 /// keeps the compiled dependencies.
 pub(crate) fn optimise(crates: &str) -> Vec<String> {
     let settings = crates.split(' ').flat_map(|name| {
-        // Functions are inlined only within a unit. No other crate is compiled beside `api`.
+        // Functions are inlined only within a unit. Few crates are compiled beside `api`.
         let units = if name == "api" { 4 } else { 1 };
         ["opt-level=2".to_owned(), format!("codegen-units={units}"), "incremental=false".to_owned()]
             .map(|setting| format!("--config=profile.dev.package.orrery-{name}.{setting}"))
@@ -84,6 +85,8 @@ fn build(sh: &Shell) -> anyhow::Result<PathBuf> {
                 .map(|setting| format!("--config=profile.dev.{setting}=false")),
         )
         .args(optimise(REQUEST_PATH))
+        // openraft's validation of its state would take a tenth of the time of a put.
+        .arg("--config=profile.dev.package.validit.debug-assertions=false")
         .env("CARGO_BUILD_BUILD_DIR", target(sh, ""))
         .quiet()
         .run()?;

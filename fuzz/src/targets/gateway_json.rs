@@ -4,8 +4,8 @@
 //! must yield the same requests however it is chunked.
 
 mod server {
-    use api::http::gateway::json;
     use prost_reflect::MessageDescriptor;
+    use web::gateway::json;
 
     pub(super) fn read(kind: &MessageDescriptor, body: &[u8]) -> Option<Vec<u8>> {
         json::read(kind, body).ok()

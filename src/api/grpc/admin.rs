@@ -5,15 +5,14 @@ use std::sync::Arc;
 
 use tonic::{Request, Response};
 
-use crate::grpc::{RpcResult, credentials, header::Header};
+use crate::grpc::{RpcResult, Service, credentials, header::Header};
 use base::{
     proto::{
         audit::{AuditSet, BlameRequest, BlameResponse},
         capacity::{SetCapacityRequest, SetCapacityResponse},
         care::{
             CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
-            MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse,
-            care_server::{self, CareServer},
+            MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse, care_server,
         },
         encryption::{RotateKeysRequest, RotateKeysResponse},
         read_mode::ReadModeSet,
@@ -23,18 +22,18 @@ use base::{
 use member::{Admin, Node};
 use node::{Freshness, uncancelled};
 
-pub(crate) struct AdminService {
+struct AdminService {
     admin: Arc<Admin>,
     router: migration::RequestRouter,
     admission: member::Admission,
     header: Header,
 }
 
-pub(crate) fn service(node: &Node, header: &Header) -> CareServer<AdminService> {
+pub(crate) fn service(node: &Node, header: &Header) -> Service {
     let (admin, admission) = (node.admin.clone(), node.admission.clone());
     let service =
         AdminService { admin, router: node.router.clone(), admission, header: header.clone() };
-    CareServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
+    care_server::methods(service.into())
 }
 
 impl AdminService {

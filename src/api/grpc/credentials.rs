@@ -28,7 +28,7 @@ const TOKEN: [&str; 2] = ["token", "authorization"];
 const GATEWAY: &str = "grpcgateway-accept";
 
 /// Returns the credentials of an HTTP request.
-pub(crate) fn from_http(headers: &HeaderMap, extensions: &Extensions) -> PresentedCredentials {
+pub fn from_http(headers: &HeaderMap, extensions: &Extensions) -> PresentedCredentials {
     let token = TOKEN.into_iter().find_map(|name| http_header::find(headers, name));
     let token = token.map(|value| String::from_utf8_lossy(value.as_bytes()));
     let token = token.map(|text| text.strip_prefix("Bearer ").unwrap_or(&text).to_owned());
@@ -54,7 +54,7 @@ pub(crate) fn remote(extensions: &Extensions) -> Option<SocketAddr> {
 }
 
 /// Returns the connection extensions that the JSON gateway forwards.
-pub(crate) fn for_gateway(received: &Extensions) -> Extensions {
+pub fn for_gateway(received: &Extensions) -> Extensions {
     let mut forwarded = Extensions::new();
     if let Some(CertificateName(name)) = received.get() {
         forwarded.insert(GatewayName(Arc::clone(name)));

@@ -2,28 +2,26 @@
 
 use tonic::{Request, Response};
 
-use crate::grpc::{RpcResult, header::Header};
+use crate::grpc::{RpcResult, Service, header::Header};
 use base::proto::connect::{
     ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest, ClustersResponse,
-    ClustersSwitchRequest,
-    clusters_server::{self, ClustersServer},
-    migration_request::Action,
+    ClustersSwitchRequest, clusters_server, migration_request::Action,
 };
 use member::Node;
 
-pub(crate) struct MigrationService {
+struct MigrationService {
     migrations: migration::Migrations,
     router: migration::RequestRouter,
     header: Header,
 }
 
-pub(crate) fn service(node: &Node, header: &Header) -> ClustersServer<MigrationService> {
+pub(crate) fn service(node: &Node, header: &Header) -> Service {
     let service = MigrationService {
         migrations: node.migrations.clone(),
         router: node.router.clone(),
         header: header.clone(),
     };
-    ClustersServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
+    clusters_server::methods(service.into())
 }
 
 impl clusters_server::Clusters for MigrationService {

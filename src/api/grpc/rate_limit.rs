@@ -2,21 +2,20 @@
 
 use tonic::{Request, Response};
 
-use crate::grpc::{RpcResult, header::Header};
+use crate::grpc::{RpcResult, Service, header::Header};
 use base::proto::throughput::{
-    BudgetsSet, ThroughputResponse, ThroughputShowRequest,
-    throughput_server::{self, ThroughputServer},
+    BudgetsSet, ThroughputResponse, ThroughputShowRequest, throughput_server,
 };
 use member::Node;
 
-pub(crate) struct RateLimitService {
+struct RateLimitService {
     limiter: node::RateLimiter,
     header: Header,
 }
 
-pub(crate) fn service(node: &Node, header: &Header) -> ThroughputServer<RateLimitService> {
+pub(crate) fn service(node: &Node, header: &Header) -> Service {
     let service = RateLimitService { limiter: node.rate_limiter.clone(), header: header.clone() };
-    ThroughputServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
+    throughput_server::methods(service.into())
 }
 
 impl throughput_server::Throughput for RateLimitService {

@@ -2,17 +2,17 @@
 
 use tonic::{Request, Response};
 
-use crate::grpc::{RpcResult, credentials, header::Header};
+use crate::grpc::{RpcResult, Service, credentials, header::Header};
 use base::proto::region::{
     Account, RegionsChangeResponse, RegionsConfigureRequest, RegionsFailoverRequest,
     RegionsForceRecoverRequest, RegionsForceRecoverResponse, RegionsOfflineRequest,
     RegionsOnlineRequest, RegionsSetPrioritiesRequest, RegionsShowRequest, RegionsShowResponse,
-    regions_server::{self, RegionsServer},
+    regions_server,
 };
 use member::{Admission, Node, QuorumRecovery, StatusHandle};
 use node::RecoveryError;
 
-pub(crate) struct Regions {
+struct Regions {
     regions: member::Regions,
     recovery: QuorumRecovery,
     admission: Admission,
@@ -20,8 +20,7 @@ pub(crate) struct Regions {
     header: Header,
 }
 
-/// Builds the service. `max_len` is the request size limit in bytes.
-pub(crate) fn service(node: &Node, header: &Header, max_len: usize) -> RegionsServer<Regions> {
+pub(crate) fn service(node: &Node, header: &Header) -> Service {
     let regions = Regions {
         regions: node.regions.clone(),
         recovery: node.recovery.clone(),
@@ -29,7 +28,7 @@ pub(crate) fn service(node: &Node, header: &Header, max_len: usize) -> RegionsSe
         status: node.status.clone(),
         header: header.clone(),
     };
-    RegionsServer::new(regions).max_decoding_message_size(max_len)
+    regions_server::methods(regions.into())
 }
 
 type ChangeResult = RpcResult<RegionsChangeResponse>;

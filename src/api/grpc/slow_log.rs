@@ -13,13 +13,15 @@ const CONTENT_MAX: usize = 160;
 
 static RECENT: Mutex<VecDeque<SlowCall>> = Mutex::new(VecDeque::new());
 
+/// An RPC that took long enough to be logged.
 #[derive(Clone)]
-pub(crate) struct SlowCall {
-    pub(crate) unix_ms: i64,
-    pub(crate) method: &'static str,
-    pub(crate) took: Duration,
+pub struct SlowCall {
+    /// When it ended.
+    pub unix_ms: i64,
+    pub method: &'static str,
+    pub took: Duration,
     /// The request as logged: keys and value sizes.
-    pub(crate) content: String,
+    pub content: String,
 }
 
 pub(super) fn record(method: &'static str, took: Duration, content: &str) {
@@ -31,6 +33,6 @@ pub(super) fn record(method: &'static str, took: Duration, content: &str) {
 }
 
 /// Returns the recent slow RPCs, newest first.
-pub(crate) fn slow_calls() -> Vec<SlowCall> {
+pub fn slow_calls() -> Vec<SlowCall> {
     RECENT.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
 }

@@ -32,13 +32,12 @@ use self::{
     watchers::{Admitted, Watchers},
 };
 use crate::grpc::{
-    consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status,
+    Service, consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status,
 };
 use base::{
     proto::etcdserverpb::{
         ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
-        watch_server::{self, WatchServer},
+        watch_request::RequestUnion, watch_server,
     },
     telemetry::{METRICS, WatchSendKind},
     types::KeyRange,
@@ -70,8 +69,7 @@ pub(crate) struct Watch {
     opened: Arc<AtomicU32>,
 }
 
-pub(crate) fn service(node: &Node, (header, policy): (&Header, &ReadPolicy)) -> WatchServer<Watch> {
-    let max_len = node.settings.message_bytes_max();
+pub(crate) fn service(node: &Node, (header, policy): (&Header, &ReadPolicy)) -> Service {
     let watch = Watch {
         hub: node.watch.clone(),
         reader: node.reader.clone(),
@@ -79,11 +77,11 @@ pub(crate) fn service(node: &Node, (header, policy): (&Header, &ReadPolicy)) -> 
         header: header.clone(),
         policy: policy.clone(),
         admission: node.admission.clone(),
-        response_bytes_max: max_len,
+        response_bytes_max: node.settings.message_bytes_max(),
         progress_interval: node.settings.watch_progress_notify_interval.max(PROGRESS_INTERVAL_MIN),
         opened: Arc::default(),
     };
-    WatchServer::new(watch).max_decoding_message_size(max_len)
+    watch_server::methods(watch.into())
 }
 
 impl watch_server::Watch for Watch {

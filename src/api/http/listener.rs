@@ -8,6 +8,7 @@ use std::{
 use tokio::net::{TcpListener, UnixListener};
 
 use super::connection_limit::{ConnectionLimiter, Slot};
+use base::network::Stream;
 
 /// A bound socket.
 pub enum Listener {
@@ -16,9 +17,11 @@ pub enum Listener {
 }
 
 /// An accepted connection.
-pub(super) enum Socket {
-    Tcp(tokio::net::TcpStream, SocketAddr),
-    Unix(tokio::net::UnixStream),
+pub(super) struct Socket {
+    /// Boxed, so that the HTTP server is compiled for one type of stream.
+    pub(super) stream: Stream,
+    /// The client's address, or `None` for a Unix socket.
+    pub(super) addr: Option<SocketAddr>,
 }
 
 impl Listener {
@@ -48,9 +51,11 @@ impl Listener {
                     IpAddr::V4(ip) => SocketAddr::from((ip, addr.port())),
                     IpAddr::V6(_) => addr,
                 };
-                Ok(Socket::Tcp(socket, addr))
+                Ok(Socket { stream: Box::new(socket), addr: Some(addr) })
             }
-            Listener::Unix(listener) => Ok(Socket::Unix(listener.accept().await?.0)),
+            Listener::Unix(listener) => {
+                Ok(Socket { stream: Box::new(listener.accept().await?.0), addr: None })
+            }
         }
     }
 

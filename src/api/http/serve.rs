@@ -19,10 +19,7 @@ use hyper_util::{
     server::conn::auto::Builder,
 };
 use rustls::{ServerConfig, server::Acceptor};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -225,20 +222,8 @@ const TLS_HANDSHAKE: u8 = 22;
 
 impl Server {
     async fn connection(self, socket: Socket, slot: Slot) {
-        let slot = Arc::new(slot);
-        match socket {
-            Socket::Tcp(socket, addr) => {
-                self.open(AcceptedSocket::new(socket, slot), Some(addr)).await
-            }
-            Socket::Unix(socket) => self.open(AcceptedSocket::new(socket, slot), None).await,
-        }
-    }
-
-    async fn open(
-        self,
-        mut socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
-        addr: Option<SocketAddr>,
-    ) {
+        let Socket { stream, addr } = socket;
+        let mut socket = AcceptedSocket::new(stream, Arc::new(slot));
         let ServiceSet { plain, secure, .. } = self.services.clone();
         let is_secure = match (&plain, &secure) {
             (Some(_), Some(_)) => {
@@ -263,7 +248,7 @@ impl Server {
 
     async fn serve_tls(
         self,
-        socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
+        socket: AcceptedSocket,
         tls: TlsSource,
         svc: ListenerServices,
         addr: Option<SocketAddr>,
@@ -287,7 +272,7 @@ impl Server {
                 // Also ends a WebSocket, which outlives its HTTP connection.
                 let end = client.as_ref().and_then(|client| client.expiry);
                 let socket = tls::Expiring::new(socket, end.map(|end| end.plus(EXPIRY_GRACE)));
-                let socket = AcceptedSocket::new(socket, slot);
+                let socket = AcceptedSocket::new(Box::new(socket), slot);
                 let must_wait = self.services.must_wait.clone();
                 return self.serve_http(socket, svc, addr, client, must_wait).await;
             }
@@ -314,7 +299,7 @@ impl Server {
 
     async fn serve_http(
         self,
-        mut socket: AcceptedSocket<impl AsyncRead + AsyncWrite + Send + Unpin + 'static>,
+        mut socket: AcceptedSocket,
         svc: ListenerServices,
         addr: Option<SocketAddr>,
         client: Option<ClientCertificate>,

@@ -10,11 +10,12 @@ use std::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::{authority::AuthorityFilter, connection_limit::Slot};
+use base::network::Stream;
 
 /// The socket owns its slot because a connection upgraded to a WebSocket outlives the task that
 /// accepted it.
-pub(super) struct AcceptedSocket<S> {
-    socket: S,
+pub(super) struct AcceptedSocket {
+    socket: Stream,
     ahead: ReadAhead,
     slot: Arc<Slot>,
 }
@@ -27,8 +28,8 @@ enum ReadAhead {
     Filter(Box<AuthorityFilter>),
 }
 
-impl<S: AsyncRead + Unpin> AcceptedSocket<S> {
-    pub(super) fn new(socket: S, slot: Arc<Slot>) -> AcceptedSocket<S> {
+impl AcceptedSocket {
+    pub(super) fn new(socket: Stream, slot: Arc<Slot>) -> AcceptedSocket {
         AcceptedSocket { socket, ahead: ReadAhead::Empty, slot }
     }
 
@@ -49,7 +50,7 @@ impl<S: AsyncRead + Unpin> AcceptedSocket<S> {
 
     /// Strips invalid `:authority` headers from incoming requests. See [`AuthorityFilter`].
     /// `consumed` is what has been read from this socket so far, and is read again.
-    pub(super) fn with_authority_filter(mut self, consumed: Vec<u8>) -> AcceptedSocket<S> {
+    pub(super) fn with_authority_filter(mut self, consumed: Vec<u8>) -> AcceptedSocket {
         let mut filter = Box::new(AuthorityFilter::default());
         if !consumed.is_empty() {
             filter.push(&consumed);
@@ -62,7 +63,7 @@ impl<S: AsyncRead + Unpin> AcceptedSocket<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for AcceptedSocket<S> {
+impl AsyncRead for AcceptedSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -99,7 +100,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AcceptedSocket<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for AcceptedSocket<S> {
+impl AsyncWrite for AcceptedSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -1,12 +1,12 @@
-//! A gRPC codec equivalent to tonic's, with faster encoding of small messages.
+//! gRPC codecs equivalent to tonic's, with faster encoding of small messages.
 
 use std::marker::PhantomData;
 
-use bytes::BufMut;
+use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use tonic::{
     Status,
-    codec::{self, EncodeBuf},
+    codec::{self, DecodeBuf, EncodeBuf},
 };
 use tonic_prost::ProstDecoder;
 
@@ -52,16 +52,65 @@ impl<T: Message> codec::Encoder for Encoder<T> {
     type Error = Status;
 
     fn encode(&mut self, message: T, dst: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let len = message.encoded_len();
+        message.encode_to(dst, &mut self.scratch);
+        Ok(())
+    }
+}
+
+/// A message of any type that is to be sent.
+pub(super) trait Encode: Send {
+    /// Appends the message to `dst`. A small one passes through `scratch`.
+    fn encode_to(&self, dst: &mut EncodeBuf<'_>, scratch: &mut Vec<u8>);
+}
+
+impl<T: Message> Encode for T {
+    fn encode_to(&self, dst: &mut EncodeBuf<'_>, scratch: &mut Vec<u8>) {
+        let len = self.encoded_len();
         if len > SCRATCH_BYTES_MAX {
             dst.reserve(len);
-            message.encode_raw(dst);
+            self.encode_raw(dst);
         } else {
-            self.scratch.clear();
-            self.scratch.reserve_exact(len);
-            message.encode_raw(&mut self.scratch);
-            dst.put_slice(&self.scratch);
+            scratch.clear();
+            scratch.reserve_exact(len);
+            self.encode_raw(scratch);
+            dst.put_slice(scratch);
         }
+    }
+}
+
+/// Encodes one message of any type, and leaves received messages encoded.
+pub(super) struct UntypedCodec;
+
+impl codec::Codec for UntypedCodec {
+    type Encode = Box<dyn Encode>;
+    type Decode = Bytes;
+    type Encoder = UntypedCodec;
+    type Decoder = UntypedCodec;
+
+    fn encoder(&mut self) -> UntypedCodec {
+        UntypedCodec
+    }
+
+    fn decoder(&mut self) -> UntypedCodec {
+        UntypedCodec
+    }
+}
+
+impl codec::Encoder for UntypedCodec {
+    type Item = Box<dyn Encode>;
+    type Error = Status;
+
+    fn encode(&mut self, message: Box<dyn Encode>, dst: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        message.encode_to(dst, &mut Vec::new());
         Ok(())
+    }
+}
+
+impl codec::Decoder for UntypedCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, src: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(src.copy_to_bytes(src.remaining())))
     }
 }

@@ -7,10 +7,11 @@ use axum::Router;
 use crate::config::{Config, Url};
 use api::{
     grpc::{GrpcRoutes, ListenerDefault},
-    http::{self, Access, AllowList, DebugRoutes, ListenerServices},
+    http::ListenerServices,
 };
 use base::telemetry::Level;
 use member::Node;
+use web::{Access, AllowList, DebugRoutes};
 
 /// The flag that configured a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +29,7 @@ pub(super) struct ClientServices<'a> {
     pub(super) config: &'a Config,
     pub(super) node: &'a Node,
     pub(super) services: GrpcRoutes,
-    pub(super) metrics: Arc<http::Metrics>,
+    pub(super) metrics: Arc<web::Metrics>,
 }
 
 impl ClientServices<'_> {
@@ -39,7 +40,7 @@ impl ClientServices<'_> {
         url: &Url,
         is_secure: bool,
     ) -> ListenerServices {
-        let empty = http::empty_router;
+        let empty = web::empty_router;
         let services = match self.config.consistency.for_listener(url) {
             Some(default) => self.services.clone().with_default(ListenerDefault(default)),
             None => self.services.clone(),
@@ -52,7 +53,7 @@ impl ClientServices<'_> {
             ListenerKind::Clients => ListenerServices { grpc: services, http: empty() },
             ListenerKind::Http => ListenerServices { grpc: empty().into(), http: router() },
             ListenerKind::Metrics => {
-                let router = http::metrics_router(self.node, self.metrics.clone());
+                let router = web::metrics_router(self.node, self.metrics.clone());
                 ListenerServices { grpc: empty().into(), http: router.merge(empty()) }
             }
         }
@@ -64,7 +65,7 @@ impl ClientServices<'_> {
             origins: AllowList::new(flags.cors.iter().cloned()),
             hosts: AllowList::new(flags.host_whitelist.iter().cloned()),
         };
-        let options = http::Options {
+        let options = web::Options {
             access: if is_secure { access.with_any_host() } else { access },
             debug: if self.config.log.level == Level::Debug {
                 DebugRoutes::All
@@ -77,6 +78,6 @@ impl ClientServices<'_> {
                 .gateway
                 .then(|| self.node.settings.message_bytes_max()),
         };
-        http::router(self.node, services, self.metrics.clone(), options)
+        web::router(self.node, services, self.metrics.clone(), options)
     }
 }

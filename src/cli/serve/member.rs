@@ -21,7 +21,7 @@ use super::{
     watchdog::{Phase, Watchdog},
 };
 use crate::config::{self, Config, Location, MembersConfig};
-use api::{grpc, http};
+use api::grpc;
 use base::{
     data_dir::{self, DataDir},
     network::{Network, PeerUrl, ProxyNetwork, Tls as PeerTransport, TunedSockets},
@@ -111,7 +111,7 @@ pub(super) async fn start(
         None => services,
     };
     let metrics =
-        Arc::new(http::Metrics::new(node.identity, &features::from_config(&config), registry));
+        Arc::new(web::Metrics::new(node.identity, &features::from_config(&config), registry));
     metrics.observe_defrags(&node.quota);
     let leader = node.status.leader();
     let leader_changes = {

@@ -13,7 +13,6 @@ use crate::{
     cluster_restore::ClusterRestore,
     config::{Config, MembersConfig},
 };
-use api::http;
 use backup::BackupStore;
 use base::{
     data_dir::{DataDir, Removal},
@@ -111,7 +110,7 @@ pub(super) async fn serve_probes<T>(
     work: impl Future<Output = T>,
 ) -> anyhow::Result<T> {
     let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
-    let (ports, router) = (Ports::bind(config).await?, http::waiting_router(reason.clone()));
+    let (ports, router) = (Ports::bind(config).await?, web::waiting_router(reason.clone()));
     ports.serve_probes((config, &router), tls, &listeners, &shutdown);
     let guard = shutdown.drop_guard();
     let result = tokio::select! {

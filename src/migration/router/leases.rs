@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
@@ -30,18 +31,19 @@ impl RequestRouter {
     }
 
     /// Routed version of [`Leases::time_to_live`](node::Leases::time_to_live).
-    pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
-        let remote = |link: Link, _| async move {
+    pub fn time_to_live(&self, id: LeaseId) -> BoxFuture<'_, Result<Option<TimeToLive>, Error>> {
+        let remote = move |link: Link, _| async move {
             let resp = link.call(LeaseTimeToLiveRequest { id: id.get(), keys: false }).await?;
             let ttl = TimeToLive { remaining_secs: resp.ttl, granted_secs: resp.granted_ttl };
             Ok((resp.granted_ttl > 0).then_some(ttl))
         };
-        self.dispatch(|| self.deps().leases.time_to_live(id), remote, Option::or).await
+        // Boxed, because a future is otherwise compiled in each crate that polls it.
+        Box::pin(self.dispatch(move || self.deps().leases.time_to_live(id), remote, Option::or))
     }
 
     /// Routed version of [`Leases::list`](node::Leases::list).
-    pub async fn leases(&self) -> Result<(View, Vec<LeaseId>), Error> {
-        let remote = |link: Link, _| async move {
+    pub fn leases(&self) -> BoxFuture<'_, Result<(View, Vec<LeaseId>), Error>> {
+        let remote = move |link: Link, _| async move {
             link.head().await?;
             let ids = link.leases().await?.into_iter().filter_map(LeaseId::from_wire).collect();
             Ok((self.deps().reader.view(Freshness::Any).await?, ids))
@@ -51,7 +53,8 @@ impl RequestRouter {
             ids.extend(remote.into_iter().filter(|id| !local.contains(id)));
             (view, ids)
         };
-        self.dispatch(|| self.deps().leases.list(), remote, merge).await
+        // Boxed, because a future is otherwise compiled in each crate that polls it.
+        Box::pin(self.dispatch(|| self.deps().leases.list(), remote, merge))
     }
 
     /// Routes an idempotent request, retrying if its side stopped owning the leases before the

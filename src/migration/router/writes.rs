@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
@@ -41,8 +42,7 @@ impl RequestRouter {
         if self.stage() == Stage::Watched {
             return self.deps().proposer.propose(caller, operation).await;
         }
-        // Boxed because the future is large and rarely used.
-        let (reply, revision) = Box::pin(self.write(caller, operation.into_operation())).await?;
+        let (reply, revision) = self.boxed_write(caller, operation.into_operation()).await?;
         O::reply(reply, revision).ok_or(Error::Stopped)
     }
 
@@ -55,6 +55,15 @@ impl RequestRouter {
             self.wait_for_sync(&compaction).await;
         }
         self.deps().proposer.propose(&Caller::default(), compaction).await
+    }
+
+    /// The future is large and rarely used, and would be compiled in each crate that polls it.
+    fn boxed_write<'a>(
+        &'a self,
+        caller: &'a Caller,
+        operation: command::Operation,
+    ) -> BoxFuture<'a, Result<(Reply, Revision), Error>> {
+        Box::pin(self.write(caller, operation))
     }
 
     async fn write(

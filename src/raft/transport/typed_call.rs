@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use prost::Message;
 
 use super::{PeerError, Peers};
@@ -21,9 +22,16 @@ impl Peers {
         request: request::Request,
         timeout: Duration,
     ) -> Result<reply::Reply, PeerError> {
-        let request = Request { request: Some(request) };
-        let bytes = self.call(to, request.encode_to_vec().into(), timeout).await?;
-        let reply = Reply::decode(bytes).ok().and_then(|reply| reply.reply);
-        reply.ok_or(PeerError::WrongReply)
+        decode(self.call(to, encode(request), timeout).await?)
     }
+}
+
+// The futures of `call_typed` are compiled in each crate that polls one, but these functions once.
+
+fn encode(request: request::Request) -> Bytes {
+    Request { request: Some(request) }.encode_to_vec().into()
+}
+
+fn decode(reply: Bytes) -> Result<reply::Reply, PeerError> {
+    Reply::decode(reply).ok().and_then(|reply| reply.reply).ok_or(PeerError::WrongReply)
 }

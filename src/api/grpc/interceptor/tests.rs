@@ -6,17 +6,14 @@ use axum::{Router, body::Body};
 use hyper::body::{Body as _, Bytes};
 use prometheus_client::registry::Registry;
 use prost::Message;
-use tonic::{Code, service::Routes};
+use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tower::ServiceExt;
 
 use super::*;
-use crate::grpc::{MetricsLevel, RpcResult, intercepted, require_leader::LeaderMonitor};
+use crate::grpc::{MetricsLevel, RpcResult, intercepted, require_leader::LeaderMonitor, routes};
 use base::{
-    proto::v3lockpb::{
-        LockRequest, LockResponse, UnlockRequest, UnlockResponse,
-        lock_server::{self, LockServer},
-    },
+    proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server},
     sync::watch,
     types::MemberId,
 };
@@ -46,8 +43,8 @@ fn server_with(leader: Option<u64>, mode: ServingMode) -> Server {
         leadership: LeaderMonitor::new(receiver, || Duration::from_secs(1)),
         mode: Arc::new(move || mode),
     };
-    let routes = Routes::new(tonic_health::server::health_reporter().1)
-        .add_service(LockServer::new(BusyLock));
+    let routes = routes(lock_server::methods(BusyLock.into()), &settings())
+        .add_service(tonic_health::server::health_reporter().1);
     let interceptor = Interceptor {
         readiness,
         settings: settings(),

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::Path};
 use axum::routing::any;
 use rustls_pki_types::{PrivateKeyDer, ServerName};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
     sync::Notify,
     task::JoinHandle,

@@ -4,20 +4,18 @@ use std::{convert::Infallible, future::poll_fn, time::Duration};
 
 use futures::{StreamExt, stream};
 use prometheus_client::{encoding::text, registry::Registry};
-use tonic::service::Routes;
 use tower::ServiceExt;
 
 use super::*;
 use crate::grpc::kv::RangeStream;
 use crate::grpc::{
     Metrics, MetricsLevel, RpcResult, intercepted, readiness::Readiness,
-    require_leader::LeaderMonitor,
+    require_leader::LeaderMonitor, routes,
 };
 use base::{
     proto::etcdserverpb::{
         CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse,
-        PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-        kv_server::KvServer,
+        PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_server,
     },
     sync::watch,
 };
@@ -124,7 +122,8 @@ async fn run(case: Case, offered: Path) -> (Path, Vec<String>) {
         Path::Fast => FastPath::new(interceptor.clone(), Arc::new(MockKv)).try_serve(request),
         Path::Router => Err(request),
     };
-    let router = intercepted(Routes::new(KvServer::new(MockKv)), interceptor);
+    let routes = routes(kv_server::methods(MockKv.into()), &interceptor.settings);
+    let router = intercepted(routes, interceptor);
     let (path, response) = match attempt {
         Ok(response) => (Path::Fast, response.await),
         Err(request) => (Path::Router, router.oneshot(request).await.unwrap()),

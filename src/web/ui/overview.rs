@@ -11,7 +11,7 @@ use super::{
     migrations, tenants,
     timeline::{self, RecentActivity},
 };
-use crate::grpc::slow_calls;
+use api::grpc::slow_calls;
 use base::{
     health::{Assessment, Finding, MemberRow, Severity, Verdict, format_age},
     proto::{care::Mark, connect::ClusterReport, mark::now_ms, throughput::ThroughputResponse},

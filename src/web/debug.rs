@@ -14,7 +14,7 @@ use axum::{
 };
 use serde_json::{Map, json};
 
-use crate::http::{get_only, process, text};
+use crate::{get_only, process, text};
 use member::Node;
 
 /// The debug endpoints that are served in addition to `/debug/vars`.

@@ -21,12 +21,9 @@ use prometheus_client::{
 };
 
 use crate::{
-    compute,
-    grpc::version,
-    http::{
-        exposition::Format, gzip, health::HealthMetrics, process::ProcessCollector, zero_metrics,
-    },
+    exposition::Format, gzip, health::HealthMetrics, process::ProcessCollector, zero_metrics,
 };
+use api::{compute, grpc::version};
 use base::{
     metrics,
     sync::watch,

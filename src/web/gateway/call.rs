@@ -27,7 +27,7 @@ use super::{
     reply::{Reply, Sliced},
     transcoder::{Piece, Transcoder},
 };
-use crate::{compute, grpc::for_gateway};
+use api::{compute, grpc::for_gateway};
 
 /// The default and maximum timeout.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24 * 365);

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tracing::warn;
 
-use crate::http::{self, text};
+use crate::{get_only, text};
 use base::{metrics, proto::health::Condition, telemetry::Family};
 use member::{Node, ServingMode};
 use node::{Error, Freshness, ReadView, Service};
@@ -179,7 +179,7 @@ pub(super) fn router(checker: Checker, metrics: HealthMetrics) -> Router {
         .route("/health", any(health))
         .merge(check_routes("livez", LIVE))
         .merge(check_routes("readyz", READY));
-    http::get_only(router.with_state(Probes { checker, metrics }))
+    get_only(router.with_state(Probes { checker, metrics }))
 }
 
 /// Builds `/{endpoint}`, which runs all `checks`, and `/{endpoint}/{name}` for each one.

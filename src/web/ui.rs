@@ -27,11 +27,8 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use self::{graphs::Colours, overview::PageData};
-use crate::{
-    compute,
-    grpc::request_credentials,
-    http::{get_only, text},
-};
+use crate::{get_only, text};
+use api::{compute, grpc::request_credentials};
 use base::{
     health::Observation,
     kubernetes,
@@ -120,7 +117,7 @@ async fn overview(
     };
     let unix_ms = now_ms();
     let ((diagnosis, throughput), admin, members) = tokio::join!(
-        Box::pin(node.diagnose(Depth::Cluster)),
+        node.diagnose(Depth::Cluster),
         node.admin.overview(),
         Box::pin(node.admin.cluster_activity(span))
     );

@@ -11,7 +11,8 @@ use axum::{
 };
 use tower::ServiceExt;
 
-use crate::{grpc::CertificateName, http::text};
+use crate::text;
+use api::grpc::CertificateName;
 
 /// A set of allowed names, or a wildcard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

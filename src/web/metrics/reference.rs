@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{Format, Metrics};
-use crate::{
-    grpc,
-    http::{ConnectionLimiter, process},
-};
+use crate::process;
+use api::{grpc, http::ConnectionLimiter};
 use base::telemetry::Descriptor;
 
 impl Metrics {
