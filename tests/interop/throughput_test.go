@@ -172,6 +172,7 @@ func TestATenantInDebtHoldsUpNeitherOthersNorAdmins(t *testing.T) {
 	expect(t, "that one under the prefix", gets(other, "shop/a"), false)
 	expect(t, "and elsewhere", gets(other, "other"), true)
 	expect(t, "an admin", gets(root, "shop/a"), true)
+	expect(t, "the others were served during the debt", gets(noisy, "shop/a"), false)
 	// Another member answers the tool.
 	w.shows("█ 11,878")
 }

@@ -173,7 +173,7 @@ async fn send(members: Vec<Client>, number: usize, key: String, stats: Arc<Mutex
         if !may_retry || start.elapsed() > DEADLINE {
             return lock(&stats).abandoned.push(reason);
         }
-        lock(&stats).retries += 1;
+        lock(&stats).retries += u64::from(!has_failed);
         sleep(RETRY_BACKOFF).await;
     }
 }

@@ -6,6 +6,7 @@ mod logs;
 mod process;
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -45,6 +46,7 @@ pub struct Setup {
     pub data_dirs: Vec<PathBuf>,
     /// Starts the members with `--members-file` instead of `--initial-cluster`.
     pub members_file: Option<PathBuf>,
+    has_stable_leader: bool,
     /// Client TLS options, if the members require certificates.
     tls: Option<TlsOptions>,
     root: TempDir,
@@ -65,6 +67,7 @@ impl Setup {
             open_files: None,
             data_dirs,
             members_file: None,
+            has_stable_leader: false,
             tls: None,
             root,
         }
@@ -106,9 +109,7 @@ impl Setup {
     ///
     /// Requests without a quorum then take 25 s to fail, and a removed member 10 s to exit.
     pub fn with_stable_leader(mut self) -> Setup {
-        let timing = [("ETCD_HEARTBEAT_INTERVAL", "2000"), ("ETCD_ELECTION_TIMEOUT", "10000")];
-        let variables = timing.into_iter().chain([("FAILPOINTS", "degraded-leader-stays=return")]);
-        self.environment.extend(variables.map(|(name, value)| (name.into(), value.into())));
+        self.has_stable_leader = true;
         self
     }
 
@@ -142,6 +143,18 @@ impl Setup {
         let mut command = Command::new("prlimit");
         command.arg(format!("--nofile={files}:{files}")).arg(&self.binary);
         command
+    }
+
+    /// Returns the environment of a member. A stable leader's settings add to those of the test.
+    fn variables(&self) -> BTreeMap<String, String> {
+        let mut variables = BTreeMap::from_iter(self.environment.iter().cloned());
+        if self.has_stable_leader {
+            variables.insert("ETCD_HEARTBEAT_INTERVAL".into(), "2000".into());
+            variables.insert("ETCD_ELECTION_TIMEOUT".into(), "10000".into());
+            let failpoints = variables.entry("FAILPOINTS".into()).or_default();
+            failpoints.insert_str(0, "degraded-leader-stays=return;");
+        }
+        variables
     }
 
     fn member(&self, i: usize) -> Member {
@@ -363,7 +376,7 @@ impl Cluster {
             .args(arguments)
             .args(&self.setup.flags)
             .args(self.setup.member_flags.get(i).into_iter().flatten())
-            .envs(self.setup.environment.iter().cloned())
+            .envs(self.setup.variables())
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log)

@@ -9,10 +9,12 @@ use std::{
 
 use base::{
     proto::{
+        authpb::UserAddOptions,
         etcdserverpb::{
-            AuthRoleAddRequest, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse,
-            LeaseGrantRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
-            TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+            AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+            CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
+            LeaseKeepAliveRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
+            TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
             watch_request::RequestUnion,
         },
         read_mode::{ReadMode, ReadModeSet},
@@ -27,6 +29,9 @@ use storage::{Snapshot, tables::Table};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+/// The name of the superuser, and of its role.
+const ROOT: &str = "root";
+
 /// Maximum number of requests queued while a member is paused. Further requests are rejected.
 const QUEUE_CAPACITY: usize = 256;
 
@@ -38,6 +43,8 @@ pub(crate) enum Request {
     Range(RangeRequest, Freshness),
     /// Changes the auth revision.
     AddRole(String),
+    /// Enables authentication. All clients then have a certificate of root.
+    EnableAuth,
     Compact(i64),
     Grant(LeaseGrantRequest),
     KeepAlive(LeaseId),
@@ -238,7 +245,7 @@ async fn handle(
     request: Request,
     closed: CancellationToken,
 ) -> Result<Reply, node::Error> {
-    let (caller, creds) = (Caller::default(), &PresentedCredentials::default());
+    let (caller, creds) = &client(node).await?;
     charge(node, creds, &request).await?;
     Ok(match request {
         Request::SetBudgets(budgets) => {
@@ -261,27 +268,28 @@ async fn handle(
             node.membership.update(id, vec![url]).await?;
             Reply::Done
         }
-        Request::Put(put) => Reply::Put(node.proposer.propose(&caller, put).await?),
-        Request::Delete(delete) => Reply::Delete(node.proposer.propose(&caller, delete).await?),
-        Request::Txn(txn) => Reply::Txn(node.proposer.propose(&caller, txn).await?),
+        Request::Put(put) => Reply::Put(node.proposer.propose(caller, put).await?),
+        Request::Delete(delete) => Reply::Delete(node.proposer.propose(caller, delete).await?),
+        Request::Txn(txn) => Reply::Txn(node.proposer.propose(caller, txn).await?),
         Request::Range(range, freshness) => {
             let view = node.reader.view(freshness).await?;
             Reply::Range(view.keys().range(&range)?, view.keys().revision().get())
         }
         Request::AddRole(name) => {
-            node.proposer.propose(&caller, AuthRoleAddRequest { name }).await?;
+            node.proposer.propose(caller, AuthRoleAddRequest { name }).await?;
             Reply::Done
         }
+        Request::EnableAuth => enable_auth(node).await?,
         Request::Compact(revision) => {
             let compact = CompactionRequest { revision, physical: false };
-            node.proposer.propose(&caller, compact).await?;
+            node.proposer.propose(caller, compact).await?;
             Reply::Done
         }
         Request::Grant(grant) => {
-            node.proposer.propose(&caller, grant).await?;
+            node.proposer.propose(caller, grant).await?;
             Reply::Done
         }
-        Request::KeepAlive(id) => Reply::KeepAlive(node.leases.keep_alive(id).await?),
+        Request::KeepAlive(id) => keep_alive(node, creds, id).await?,
         Request::TimeToLive(id) => Reply::TimeToLive(node.leases.time_to_live(id).await?.is_some()),
         Request::MoveLeader(to) => {
             node.membership.move_leader(to).await?;
@@ -295,6 +303,35 @@ async fn handle(
         Request::Watch(create) => Reply::Watch(watch(node, create, closed)),
         Request::Summary(revision) => Reply::Summary(summarize(node, revision).await?),
     })
+}
+
+/// Returns the identity of a client: anonymous, or root once authentication is enabled.
+async fn client(node: &Node) -> Result<(Caller, PresentedCredentials), node::Error> {
+    if !node.auth.is_enabled()? {
+        return Ok(Default::default());
+    }
+    let creds = PresentedCredentials { certificate_user: Some(ROOT.into()), ..Default::default() };
+    Ok((node.auth.caller(&creds).await?, creds))
+}
+
+async fn enable_auth(node: &Node) -> Result<Reply, node::Error> {
+    let (proposer, caller) = (&node.proposer, &Caller::default());
+    let options = Some(UserAddOptions { no_password: true });
+    let add = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
+    proposer.propose(caller, add).await?;
+    let grant = AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
+    proposer.propose(caller, grant).await?;
+    proposer.propose(caller, AuthEnableRequest {}).await?;
+    Ok(Reply::Done)
+}
+
+async fn keep_alive(
+    node: &Node,
+    creds: &PresentedCredentials,
+    id: LeaseId,
+) -> Result<Reply, node::Error> {
+    node.admission.check_renewal(creds, &LeaseKeepAliveRequest { id: id.get() }).await?;
+    Ok(Reply::KeepAlive(node.leases.keep_alive(id).await?))
 }
 
 /// Charges a request its estimated cost.

@@ -130,6 +130,26 @@ fn killed_leader_is_replaced_without_timeout() {
     check("kill", 6, kill);
 }
 
+/// A member that is stopped gracefully first transfers its leadership.
+#[test]
+fn rolling_restart_delays_writes_by_three_round_trips_at_most() {
+    let mut fixture = Fixture::new(1);
+    let mut gaps = Vec::new();
+    for member in 0..MEMBERS {
+        // The simulation cancels some transfers.
+        while fixture.world.wait_for_leader() == member {
+            assert!(gaps.len() < 2 * MEMBERS, "m{member} stays the leader");
+            let transfer = Fault::Transfer { to: (member + 1) % MEMBERS, deaf_ms: None };
+            gaps.push(fixture.longest_gap(transfer));
+        }
+        let restart =
+            Fault::Crash { members: vec![member], kind: Crash::Kill, down_ms: AFTER_MS / 4 };
+        gaps.push(fixture.longest_gap(restart));
+    }
+    assert!(gaps.len() > MEMBERS, "no leader was restarted");
+    assert!(gaps.iter().all(|gap| *gap <= 3 * ROUND_TRIP_MS), "{gaps:?} ms");
+}
+
 #[test]
 fn leader_partition_fails_no_request_and_reads_recover_with_writes() {
     for seed in 1..=2 {

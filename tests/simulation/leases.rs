@@ -94,11 +94,12 @@ fn lease_expires_one_ttl_after_its_last_renewal() {
 }
 
 /// Hangs `disks` on the members at these distances from the leader for over twice the TTL. Each
-/// member renews a lease at its interval meanwhile, and no renewal may fail.
+/// member renews a lease at its interval meanwhile, beside writes, and no renewal may fail.
 #[track_caller]
-fn check_renewals(disks: Disks, stalled: &[usize], intervals_ms: [u64; MEMBERS]) {
+fn check_renewals(mut world: World, disks: Disks, stalled: &[usize], intervals_ms: [u64; MEMBERS]) {
     const STALL_MS: u64 = 2 * TTL_MS + 1000;
-    let (mut world, leader) = start_cluster(1);
+    const WRITE_INTERVAL_MS: u64 = 50;
+    let leader = world.wait_for_leader();
     let ctx = world.ctx();
     world.block_on(async move {
         for member in 0..MEMBERS {
@@ -112,10 +113,19 @@ fn check_renewals(disks: Disks, stalled: &[usize], intervals_ms: [u64; MEMBERS])
     // Too large to be applied inline, so it blocks a hung data disk.
     let large = PutRequest { value: vec![0; 600_000].into(), ..put("large", String::new(), 0) };
     world.spawn_call(leader, Request::Put(large));
+    for count in 1..STALL_MS / WRITE_INTERVAL_MS {
+        let ctx = world.ctx();
+        world.spawn(async move {
+            sleep(Duration::from_millis(count * WRITE_INTERVAL_MS)).await;
+            // The stall makes most of these time out.
+            drop(ctx.call(leader, Request::Put(put("other", String::new(), 0))).await);
+        });
+    }
     let ctx = world.ctx();
+    let end_ms = ctx.history.ms() + STALL_MS - 500;
     let renew = async move |member: usize| {
         let interval_ms = intervals_ms[member];
-        for round in 0..(STALL_MS - 1000) / interval_ms {
+        for round in (0..).take_while(|_| ctx.history.ms() + interval_ms <= end_ms) {
             sleep(Duration::from_millis(interval_ms - 100)).await;
             assert!(try_renew(&ctx, member, member as i64 + 1).await, "m{member}, round {round}");
         }
@@ -130,9 +140,20 @@ fn check_renewals(disks: Disks, stalled: &[usize], intervals_ms: [u64; MEMBERS])
 #[test]
 fn leases_are_renewed_during_stalls() {
     // After half the TTL the leader writes a checkpoint, which the renewal must reset.
-    check_renewals(Disks::Data, &[0, 1, 2], [500, 2600, 500]);
-    check_renewals(Disks::Log, &[0, 1, 2], [500; MEMBERS]);
-    check_renewals(Disks::Log, &[1], [500; MEMBERS]);
+    check_renewals(start_cluster(1).0, Disks::Data, &[0, 1, 2], [500, 2600, 500]);
+    check_renewals(start_cluster(1).0, Disks::Log, &[0, 1, 2], [500; MEMBERS]);
+    check_renewals(start_cluster(1).0, Disks::Log, &[1], [500; MEMBERS]);
+}
+
+/// The permission check of a renewal must not wait for apply either.
+#[test]
+fn leases_are_renewed_during_an_apply_stall_with_auth() {
+    let (mut world, leader) = start_cluster(1);
+    let ctx = world.ctx();
+    world.block_on(async move { ctx.call(leader, Request::EnableAuth).await }).unwrap();
+    // Let the followers apply that too.
+    world.advance(200);
+    check_renewals(world, Disks::Data, &[0, 1, 2], [500, 2600, 500]);
 }
 
 /// An older checkpoint that is applied after a renewal shortens the lease on the next leader: 338

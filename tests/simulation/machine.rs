@@ -269,7 +269,7 @@ impl Machine {
             request_timeout: REQUEST_TIMEOUT - ELECTION * 2,
             disk_paths: Vec::new(),
             corruption: CorruptionConfig::default(),
-            credentials: Default::default(),
+            credentials: node::auth::Options { by_certificate: true, ..Default::default() },
             admin: self.admin_options(),
             log: log_options(),
             files,

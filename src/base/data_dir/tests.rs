@@ -39,6 +39,21 @@ fn assert_rejects(path: &Path, token: Token<'_>, message: &str) {
 }
 
 #[test]
+fn member_has_moved_only_if_its_advertised_urls_differ_from_the_saved_ones() {
+    let tmp = TempDir::new().unwrap();
+    let [first, second] = ["http://a:2380", "http://b:2380"].map(|url| [url.to_owned()]);
+    let mut dir = DataDir::open(tmp.path(), DEFAULT).unwrap();
+    dir.bind(identity(1, 7)).unwrap();
+    assert!(!dir.identity_file().has_moved(&first).unwrap());
+    drop(dir);
+    let file = DataDir::open(tmp.path(), DEFAULT).unwrap().identity_file();
+    assert!(file.has_moved(&second).unwrap());
+    assert!(!file.has_moved(&first).unwrap());
+    file.save_advertised(&second).unwrap();
+    assert!(!file.has_moved(&second).unwrap());
+}
+
+#[test]
 fn persists_identity() {
     let tmp = TempDir::new().unwrap();
     let path = tmp.path().join("a/default.orrery");

@@ -1,7 +1,8 @@
 //! Serves the methods of the generated service traits with tonic.
 //!
 //! tonic's request handling is generic over the messages. Unary methods therefore give it encoded
-//! requests and boxed responses, so that it is compiled once instead of once per method.
+//! requests and boxed responses, so that it is compiled once instead of once per method. A
+//! request is thus decoded only when its stream has ended.
 
 use std::sync::Arc;
 

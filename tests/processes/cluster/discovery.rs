@@ -4,7 +4,7 @@ use etcd_client::PutOptions;
 
 use testkit::{
     machine,
-    members::{Cluster, Setup, client},
+    members::{Cluster, Setup},
 };
 
 const TOKEN: &str = "4711";
@@ -88,7 +88,8 @@ async fn waits_for_peers_to_register() {
     let mut cluster = setup.prepare();
     cluster.spawn(0);
     cluster.wait_log(0, "waiting for peers from discovery service").await;
-    assert!(client(&cluster.endpoint(0)).await.status().await.is_err());
     cluster.restart(&[1]).await.unwrap();
+    let before_serving = cluster.wait_process_log(0, "listening for clients").await;
+    assert!(before_serving.contains("found all needed peers"), "{before_serving}");
     assert_eq!(cluster.client(0).await.member_list().await.unwrap().members().len(), 2);
 }

@@ -28,7 +28,6 @@ const SYNC: Stall = ("stall-sync", "orrery_log_stall_seconds");
 /// Starts members that permanently stall apply on a put of `stall-apply`, and log syncs on a put of
 /// `stall-sync`. Returns `None` without failpoints.
 async fn stalling(mut setup: Setup) -> Option<Cluster> {
-    // This replaces any other failpoint.
     setup.environment.push(("FAILPOINTS".into(), "apply-stalled=pause;sync-stalled=pause".into()));
     let cluster = setup.start().await;
     if !cluster.startup_log(0).await.contains("failpoint enabled") {
