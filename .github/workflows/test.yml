@@ -30,6 +30,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - name: Free disk space for the build
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      # The tests of full disks and power loss need root. The runner sets CI=true, so an unexpected skip fails.
-      - name: Test
-        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+      # Without root, as a contributor runs it. The runner sets CI=true, so an unexpected skip fails.
+      - name: Core tests
+        run: make test
+      # The tests of full disks and power loss need root.
+      - name: System tests
+        if: ${{ !cancelled() }}
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make test-system

@@ -15,6 +15,10 @@ use base::{
     types::LogId,
 };
 
+/// The path of a database in memory. The `rocksdb` crate creates that directory on the real file
+/// system too, so it must be one that always exists.
+pub(super) const MEMORY_DIR: &str = "/proc";
+
 /// Opens and creates the generations at one location.
 pub(super) struct Engine {
     backend: Backend,
@@ -158,7 +162,7 @@ impl Engine {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_error_if_exists(true);
-        let dir = path.as_deref().unwrap_or(Path::new("/state"));
+        let dir = path.as_deref().unwrap_or(Path::new(MEMORY_DIR));
         let families = Families::for_new(self.format);
         let db =
             DB::open_cf_descriptors(&options, dir, self.tuning.descriptors(&families, self.format));

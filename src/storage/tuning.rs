@@ -190,6 +190,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::engine::MEMORY_DIR;
     use crate::tables::Table;
     use base::types::Revision;
 
@@ -207,14 +208,14 @@ mod tests {
             Tuning { cache: Cache::new_lru_cache(1), ..Tuning::new(None) }.default_cf(Format::Two);
         options.create_if_missing(true);
         options.set_env(&Env::mem_env().unwrap());
-        let db = DB::open(&options, "/state").unwrap();
+        let db = DB::open(&options, MEMORY_DIR).unwrap();
         for main in [2, 5] {
             (0..KEYS).for_each(|number| db.put(key(2 * number, main), []).unwrap());
         }
         db.compact_range(None::<&[u8]>, None::<&[u8]>);
         // Reopen, because an SST trivially moved from L0 still has its filter pinned.
         drop(db);
-        DB::open(&options, "/state").unwrap()
+        DB::open(&options, MEMORY_DIR).unwrap()
     }
 
     fn seek(db: &DB, key: &[u8]) -> Option<Vec<u8>> {
