@@ -411,3 +411,14 @@ fn reports_write_stall_before_writes_stop() {
         assert_eq!(storage.may_stall_writes(), may_stall, "flush {index}");
     }
 }
+
+/// `--adopt-etcd-data` opens such a store, and a service does not run as root.
+#[test]
+fn store_in_memory_needs_no_writable_directory() {
+    let unprivileged = std::thread::spawn(|| {
+        // This affects only this thread, and has no effect unless the test runs as root.
+        nix::unistd::setfsuid(65534.into());
+        Storage::open(Location::Memory).map(drop)
+    });
+    unprivileged.join().unwrap().unwrap();
+}
