@@ -1,6 +1,7 @@
 package interop
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -13,7 +14,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
@@ -312,13 +312,15 @@ func contents(t *testing.T, dir string) string {
 	return string(must(json.Marshal(digests)))
 }
 
-// newHistory prints its seed. Each test has a stream of its own.
+// newRandom prints its seed, which is SEED or else 1. Each test has a stream of its own.
+func newRandom(t *testing.T, stream uint64) *rand.Rand {
+	t.Helper()
+	seed := must(strconv.ParseUint(cmp.Or(os.Getenv("SEED"), "1"), 10, 64))
+	t.Logf("SEED=%d", seed)
+	return rand.New(rand.NewPCG(seed, stream))
+}
+
 func newHistory(t *testing.T, stream uint64) history {
 	t.Helper()
-	seed := uint64(time.Now().UnixNano())
-	if given := os.Getenv("SEED"); given != "" {
-		seed = must(strconv.ParseUint(given, 10, 64))
-	}
-	t.Logf("SEED=%d", seed)
-	return history{random: rand.New(rand.NewPCG(seed, stream)), revision: 1}
+	return history{random: newRandom(t, stream), revision: 1}
 }

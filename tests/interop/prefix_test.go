@@ -176,7 +176,7 @@ func TestTheSourcesUsersDecideOnBothSidesOfAPrefix(t *testing.T) {
 func TestKillsInTheSwitchOfAPrefixLoseNoWrite(t *testing.T) {
 	t.Parallel()
 	old, w := startClusterOf(t, etcd(t), 3), startWatcher(t, 3)
-	random := newHistory(t, 7).random
+	random := newRandom(t, 7)
 	w.standBy(sourceAt(old.Endpoints()...), "--prefix=kind/")
 	here, there := newClient(t, w.Endpoints()...), newClient(t, old.Endpoints()...)
 	ctx, stop := context.WithCancel(deadline(t))

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"orrery.invalid/tests/members"
@@ -228,11 +229,17 @@ func TestCutoverNamesWhoWritesPastIt(t *testing.T) {
 	// Neither a write through it nor the end of a lease is anybody else's.
 	putExpiring(t, through, "brief")
 	eventually(t, "the lease ends", func() bool { return must(through.Get(ctx, "brief")).Count == 0 })
+	// Nor is a revocation through it, although a lease with that ID exists again.
+	lease := must(through.Grant(ctx, 1000)).ID
+	must(through.Put(ctx, "revoked", "v", clientv3.WithLease(lease)))
+	must(through.Revoke(ctx, lease))
+	must(connectTo(t, w.Members[0]).lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(lease), TTL: 1000}))
 	expect(t, "steps", len(w.order("cutover", quietFor, "--dry-run").Steps), 4)
 
 	etcdctl(t, old.Endpoints(), "", "put", "/registry/masterleases/192.0.2.7", "v")
-	// It changes nothing, and its answer has the stranger's revision.
+	// They change no key, and their answers have the stranger's revision.
 	must(through.Delete(ctx, "missing"))
+	must(through.Revoke(ctx, lease))
 	w.refuses("the API server at 192.0.2.7 writes to old directly", "cutover", quietFor)
 	must(through.Put(ctx, "afterwards", "v"))
 	expect(t, "the state", w.order("show").Standby.State, "Standby")
@@ -371,7 +378,7 @@ func losesALateWrite(t *testing.T, failpoints string) bool {
 func TestKillsInASwitchLoseNoWriteAndNeedNobody(t *testing.T) {
 	t.Parallel()
 	old, w := startClusterOf(t, etcd(t), 3), startWatcher(t, 3)
-	random := newHistory(t, 6).random
+	random := newRandom(t, 6)
 	w.standBy(sourceAt(old.Endpoints()...))
 	l := startLoad(t, w.Endpoints())
 	// Writes go on before anybody has done anything.

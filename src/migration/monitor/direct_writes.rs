@@ -175,7 +175,7 @@ impl DirectWrites {
                 let revision = change.revision.get();
                 if revision > last
                     || forwarded.contains(&revision)
-                    || is_lease_expiry(view, &change, leases)?
+                    || is_lease_end(view, &change, |lease| !leases.contains(&lease))?
                 {
                     continue;
                 }
@@ -210,15 +210,29 @@ impl DirectWrites {
     }
 }
 
-/// Returns whether `change` only deletes keys whose lease no longer exists.
-fn is_lease_expiry(
+/// Returns whether `revision` is the revocation of `lease`. If the lease had no keys, the response
+/// to its revocation has the revision of an earlier write instead.
+pub(crate) fn is_revocation(
+    view: &View,
+    revision: Revision,
+    lease: i64,
+) -> Result<bool, mvcc::Error> {
+    let (changes, _) = view.keys().history(&[KeyRange::From(Bytes::new())], revision, 1)?;
+    match changes.first().filter(|change| change.revision == revision) {
+        Some(change) => is_lease_end(view, change, |attached| attached == lease),
+        None => Ok(false),
+    }
+}
+
+/// Returns whether `change` only deletes keys whose lease `has_ended`.
+fn is_lease_end(
     view: &View,
     change: &Change,
-    leases: &HashSet<i64>,
+    has_ended: impl Fn(i64) -> bool,
 ) -> Result<bool, mvcc::Error> {
     for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
         let lease = view.keys().prev_kv(&kv.key, change.revision)?.map_or(0, |before| before.lease);
-        if kv.version != 0 || lease == 0 || leases.contains(&lease) {
+        if kv.version != 0 || lease == 0 || !has_ended(lease) {
             return Ok(false);
         }
     }

@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
+use crate::monitor::direct_writes::is_revocation;
 use base::{
     proto::{
         command::command,
@@ -17,6 +18,7 @@ use base::{
 use node::{Caller, Error, Freshness, Operation, redirect, uncancelled};
 use source_client::Link;
 use state_machine::{Compaction, Rejection, Reply};
+use storage::off_thread;
 use store::migration::Rejection as StandbyError;
 
 /// Time that a compaction waits for the source to receive the revisions it removes.
@@ -119,6 +121,10 @@ impl RequestRouter {
         operation: command::Operation,
         before: Revision,
     ) -> Result<(Reply, Revision), Error> {
+        let revoked = match &operation {
+            command::Operation::LeaseRevoke(revoke) => Some(revoke.id),
+            _ => None,
+        };
         let SourceReply { reply, header, is_new_revision, change } =
             send(&permit.link, operation).await?;
         let revision = Revision::from_wire(header.unwrap_or_default().revision);
@@ -130,9 +136,17 @@ impl RequestRouter {
         }
         fail::fail_point!("passed-unconfirmed", |_| Ok((reply.clone(), revision)));
         let view = self.deps().reader.view(Freshness::AtLeast(revision)).await;
-        let standby = view.map_err(|_| Error::Timeout)?.standby()?;
+        let view = view.map_err(|_| Error::Timeout)?;
+        let standby = view.standby()?;
         if standby.epoch != permit.epoch || !standby.divergence.is_empty() {
             return Err(Error::Timeout);
+        }
+        // A cutover cannot tell the revocation from a direct write once the ID is granted again.
+        // An error here can only make it refuse, so the revocation still succeeds.
+        if let Some(lease) = revoked.filter(|_| revision > before)
+            && let Ok(true) = off_thread(move || is_revocation(&view, revision, lease)).await
+        {
+            self.record_revision(revision.get());
         }
         if let Some(change) = change {
             let mirror = Box::new(Mirror { epoch: permit.epoch, change: Some(change) });
