@@ -66,6 +66,10 @@ impl TermIndex {
     }
 }
 
+/// The candidate of the vote with which [`Raft::raise_term`] starts. That vote is greater than any
+/// real one in its term, which may be the current term.
+pub(crate) const NO_CANDIDATE: u64 = u64::MAX;
+
 impl Raft {
     /// Gets this member re-elected in `term` if it is the leader in a lower term.
     ///
@@ -77,8 +81,7 @@ impl Raft {
         if !self.is_leader() || self.with_metrics(|metrics| metrics.current_term) >= term {
             return;
         }
-        // Greater than any real vote in that term, which may be the current term.
-        let vote = vote_to_open(Vote { term: term - 1, node: u64::MAX, committed: false });
+        let vote = vote_to_open(Vote { term: term - 1, node: NO_CANDIDATE, committed: false });
         let last_log_id = Some(log_id_to_open(LogId { term: u64::MAX, node: 0, index: 0 }));
         let raft = self.acquire().await;
         let leadership_transfer_from = raft.with_raft_state(|state| *state.vote_ref()).await.ok();

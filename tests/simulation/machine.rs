@@ -3,6 +3,7 @@
 pub(crate) mod clock;
 mod disk_delay;
 mod disk_loss;
+mod raft_calls;
 
 use std::{
     cell::RefCell,
@@ -364,23 +365,6 @@ impl Machine {
     pub(crate) fn timing(&self) -> Option<Timing> {
         let state = self.process.as_ref()?.state.lock().unwrap();
         Some(state.running.as_ref()?.node.status.timing())
-    }
-
-    /// Restarts Raft in-process. Returns `false` if the member is not running.
-    pub(crate) fn restart_raft(&self, heartbeat: Duration) -> bool {
-        self.restart_raft_with_timeout(heartbeat, Duration::MAX)
-    }
-
-    /// Like `restart_raft`, but drops the call after `timeout`.
-    pub(crate) fn restart_raft_with_timeout(&self, heartbeat: Duration, timeout: Duration) -> bool {
-        let Some(process) = &self.process else { return false };
-        let running = process.state.lock().unwrap().running.clone();
-        let Some(running) = running else { return false };
-        let timing = Timing { heartbeat, election: heartbeat * 10 };
-        process.runtime.spawn(async move {
-            let _ = tokio::time::timeout(timeout, running.restart_raft(timing)).await;
-        });
-        true
     }
 
     /// Stops the member's tasks as a removal does, and runs it for one more step. Its endpoint

@@ -180,6 +180,11 @@ impl RunningNode {
         self.raft.restart(timing).await;
     }
 
+    /// Gets the leader re-elected in `term`, as a migration does. Only tests call this.
+    pub async fn raise_term(&self, term: u64) {
+        self.raft.raise_term(term).await;
+    }
+
     /// Transfers leadership, if this member is the leader, to spare the cluster an election.
     pub async fn transfer_leadership(&self) {
         let election = self.raft.timing().election;

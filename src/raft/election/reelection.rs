@@ -9,32 +9,59 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::campaign::ELECTION_HEARTBEATS;
-use crate::{Raft, type_config::log_id_from_open};
-use base::types::{LogId, Vote};
+use crate::{
+    Raft,
+    terms::NO_CANDIDATE,
+    type_config::{log_id_from_open, vote_from_open},
+};
+use base::types::{LogId, MemberId, Vote};
 
 impl Raft {
     /// Campaigns whenever a candidate of this leader's own term deposes it. Runs until Raft stops.
     pub(crate) async fn run_reelection(self) {
-        let id = self.id().0;
-        let is_rival = |vote: Vote| !vote.committed && vote.node != id;
-        while let Some(rival) = self.wait_vote(is_rival).await {
-            let superseded = || self.wait_vote(move |vote| vote != rival);
-            let is_own = |entry: LogId| (entry.term, entry.node) == (rival.term, id);
-            if self.last_entry().is_some_and(is_own) && self.may_campaign() {
-                // Until a quorum has an entry of this leader, the rival can still win.
-                let committed = self.with_metrics(|metrics| metrics.local_committed);
-                let has_lost = committed.as_ref().map(log_id_from_open).is_some_and(is_own);
-                let election = self.timing().heartbeat * ELECTION_HEARTBEATS;
-                if has_lost || timeout(election, superseded()).await.is_err() {
-                    info!(term = rival.term, "deposed by a losing candidate; campaigning again");
-                    // Followers would reject a pre-vote, but grant their own leader a vote. An
-                    // error means that Raft has stopped, which is reported elsewhere.
-                    let _ = self.acquire().await.trigger().elect(false).await;
-                }
+        // The cluster may have had other elections since the vote that this member starts with.
+        let Some(mut last) = self.wait_vote(|_| true).await else { return };
+        while let Some(vote) = self.wait_vote(move |vote| vote != last).await {
+            last = vote;
+            if self.is_deposed_by(vote) && self.has_lost(vote).await {
+                self.campaign_against(vote).await;
             }
-            if superseded().await.is_none() {
-                return;
-            }
+        }
+    }
+
+    /// Returns whether `vote` is for another candidate in a term that this member has led.
+    fn is_deposed_by(&self, vote: Vote) -> bool {
+        !vote.committed
+            && ![self.id().0, NO_CANDIDATE].contains(&vote.node)
+            && self.is_own_entry(self.last_entry(), vote.term)
+    }
+
+    fn is_own_entry(&self, entry: Option<LogId>, term: u64) -> bool {
+        entry.is_some_and(|entry| entry.term == term && entry.node == self.id().0)
+    }
+
+    /// Returns whether the candidate of `rival` has lost, once that is known.
+    async fn has_lost(&self, rival: Vote) -> bool {
+        // It cannot win once a quorum has an entry of this leader.
+        let committed = self.with_metrics(|metrics| metrics.local_committed);
+        if self.is_own_entry(committed.as_ref().map(log_id_from_open), rival.term) {
+            return true;
+        }
+        // Otherwise it would announce a victory, unless it is cut off from this member.
+        let election = self.timing().heartbeat * ELECTION_HEARTBEATS;
+        let is_silent = timeout(election, self.wait_vote(move |vote| vote != rival)).await.is_err();
+        is_silent && self.0.peers.connected(MemberId(rival.node)).is_some()
+    }
+
+    async fn campaign_against(&self, rival: Vote) {
+        let raft = self.acquire().await;
+        // A newer vote is not reported until it is on disk.
+        let vote = raft.with_raft_state(|state| vote_from_open(state.vote_ref())).await;
+        if vote.is_ok_and(|vote| vote == rival) && self.may_campaign() && !self.is_log_stalled() {
+            info!(term = rival.term, "deposed by a losing candidate; campaigning again");
+            // Followers would reject a pre-vote, but grant their own leader a vote. An error means
+            // that Raft has stopped, which is reported elsewhere.
+            let _ = raft.trigger().elect(false).await;
         }
     }
 }
