@@ -17,7 +17,7 @@ pub mod server;
 mod shareable;
 mod shared_event;
 
-pub use codec::Codec;
+pub use codec::{Codec, RawCodec};
 pub use etcd_error::EtcdError;
 pub use shared_event::SharedEvent;
 

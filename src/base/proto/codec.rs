@@ -1,4 +1,4 @@
-//! gRPC codecs equivalent to tonic's, with faster encoding of small messages.
+//! gRPC codecs: tonic's with faster encoding of small messages, and ones for encoded messages.
 
 use std::marker::PhantomData;
 
@@ -78,6 +78,44 @@ impl<T: Message> Encode for T {
     }
 }
 
+/// A codec that passes encoded messages through unchanged.
+#[derive(Clone, Copy, Debug)]
+pub struct RawCodec;
+
+impl codec::Codec for RawCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
+
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
+    }
+
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
+    }
+}
+
+impl codec::Encoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, dst: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        dst.put(message);
+        Ok(())
+    }
+}
+
+impl codec::Decoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, src: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(src.copy_to_bytes(src.remaining())))
+    }
+}
+
 /// Encodes one message of any type, and leaves received messages encoded.
 pub(super) struct UntypedCodec;
 
@@ -85,14 +123,14 @@ impl codec::Codec for UntypedCodec {
     type Encode = Box<dyn Encode>;
     type Decode = Bytes;
     type Encoder = UntypedCodec;
-    type Decoder = UntypedCodec;
+    type Decoder = RawCodec;
 
     fn encoder(&mut self) -> UntypedCodec {
         UntypedCodec
     }
 
-    fn decoder(&mut self) -> UntypedCodec {
-        UntypedCodec
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
@@ -103,14 +141,5 @@ impl codec::Encoder for UntypedCodec {
     fn encode(&mut self, message: Box<dyn Encode>, dst: &mut EncodeBuf<'_>) -> Result<(), Status> {
         message.encode_to(dst, &mut Vec::new());
         Ok(())
-    }
-}
-
-impl codec::Decoder for UntypedCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, src: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(src.copy_to_bytes(src.remaining())))
     }
 }

@@ -7,16 +7,11 @@ use axum::{
     extract::Request,
     response::Response,
 };
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use prost_reflect::MessageDescriptor;
 use tokio::time::{Instant, timeout_at};
-use tonic::{
-    Code, Extensions, Status, Streaming,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    metadata::MetadataMap,
-};
+use tonic::{Code, Extensions, Status, Streaming, client::Grpc, metadata::MetadataMap};
 use tower::util::MapResponse;
 
 use super::{
@@ -28,6 +23,7 @@ use super::{
     transcoder::{Piece, Transcoder},
 };
 use api::{compute, grpc::for_gateway};
+use base::proto::RawCodec;
 
 /// The default and maximum timeout.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24 * 365);
@@ -236,42 +232,4 @@ fn stream_error(err: &GatewayError) -> Response {
     let mut response = json_response(Body::from(err.line()));
     *response.status_mut() = err.status();
     response
-}
-
-/// A codec that passes encoded messages through unchanged.
-#[derive(Clone, Copy)]
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = RawCodec;
-    type Decoder = RawCodec;
-
-    fn encoder(&mut self) -> RawCodec {
-        RawCodec
-    }
-
-    fn decoder(&mut self) -> RawCodec {
-        RawCodec
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
 }

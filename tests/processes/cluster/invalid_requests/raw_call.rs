@@ -1,6 +1,7 @@
 //! gRPC calls with raw bytes as messages.
 
 use base::proto::{
+    RawCodec,
     etcdserverpb::{
         CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest, HashRequest,
         LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
@@ -9,15 +10,9 @@ use base::proto::{
     v3electionpb::{LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::UnlockRequest,
 };
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use prost::Message;
-use tonic::{
-    Request, Status,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    codegen::http::uri::PathAndQuery,
-    transport::Channel,
-};
+use tonic::{Request, Status, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
 
 pub(crate) const KV_PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const KV_RANGE: &str = "/etcdserverpb.KV/Range";
@@ -80,41 +75,4 @@ pub(crate) async fn call(channel: &Channel, method: &str, message: Bytes) -> Res
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let path: PathAndQuery = method.parse().unwrap();
     Ok(grpc.unary(Request::new(message), path, RawCodec).await?.into_inner())
-}
-
-/// A codec that passes bytes through unchanged.
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = RawCodec;
-    type Decoder = RawCodec;
-
-    fn encoder(&mut self) -> RawCodec {
-        RawCodec
-    }
-
-    fn decoder(&mut self) -> RawCodec {
-        RawCodec
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
 }
