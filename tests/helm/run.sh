@@ -1,17 +1,13 @@
 #!/bin/bash
 # Tests the Helm chart on a single-node Kubernetes cluster that runs in namespaces of its own. Needs root.
 #
-#   run.sh TOOLS IMAGES RELEASED_COMMIT [GO_TEST_FLAG...]     `make helm-test` provides these
+#   run.sh TOOLS IMAGES RELEASED_COMMIT [GO_TEST_FLAG...]     `make helm-test` provides these, GITOPS and FLUX
 #
 # KEEP=1 keeps the directory with the logs, as a failure does.
 set -euo pipefail
 shopt -s inherit_errexit
 tools=$(realpath "$1") images=$(realpath "$2") released_commit=$3
 cd "$(dirname "$0")/../.."
-
-GITOPS=$(tests/helm/gitops-tools.sh)
-FLUX=$(tests/helm/flux-tools.sh)
-export GITOPS FLUX
 
 work=$(mktemp -d -t orrery-helm-XXXXXX)
 chmod 755 "$work"

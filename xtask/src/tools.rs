@@ -2,6 +2,7 @@
 
 pub(crate) mod conda;
 pub(crate) mod go;
+pub(crate) mod helm;
 
 use std::{
     fs,

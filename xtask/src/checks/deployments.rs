@@ -1,7 +1,5 @@
 //! Tests of the package, the containers and the chart. All of them need root.
 
-use std::path::Path;
-
 use anyhow::Context;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -67,8 +65,10 @@ fn helm(sh: &Shell) -> anyhow::Result<()> {
         let image = image::server(sh, &arch, &server, &etcdctl, &names)?;
         sh.write_file(images.join(format!("{name}.tar")), image)?;
     }
-    let tools = cmd!(sh, "tests/helm/tools.sh").read()?;
-    let busybox = Path::new(&tools).join("debian/bin/busybox");
+    let tools = tools::helm::node(sh)?;
+    sh.set_var("GITOPS", tools::helm::gitops(sh)?);
+    sh.set_var("FLUX", tools::helm::flux(sh)?);
+    let busybox = tools.join("debian/bin/busybox");
     let pause = image::of_program(sh, &busybox, &["sleep", "inf"], "localhost/pause:1")?;
     sh.write_file(images.join("pause.tar"), pause)?;
     Ok(cmd!(sh, "tests/helm/run.sh {tools} {images} {commit}").args(words(sh, "ARGS")).run()?)

@@ -26,15 +26,12 @@ pub(crate) fn install(sh: &Shell) -> anyhow::Result<()> {
     let sums = sh.read_file("tests/go-toolchain.sum")?;
     // An old Go cannot read this project's go.mod.
     let _outside = sh.push_dir("/");
-    let version = format!("v0.0.1-go{VERSION}.linux-{}", cmd!(sh, "go env GOHOSTARCH").read()?);
-    let download = cmd!(sh, "go mod download -json golang.org/toolchain@{version}");
-    let download: Value = serde_json::from_str(&download.ignore_status().read()?)?;
-    let field =
-        |name| download[name].as_str().with_context(|| format!("go: {}", download["Error"]));
-    let expected = format!("golang.org/toolchain {version} {}", field("Sum")?);
+    let arch = cmd!(sh, "go env GOHOSTARCH").read()?;
+    let version = format!("v0.0.1-go{VERSION}.linux-{arch}");
+    let Module { dir: module, sum } = download(sh, &format!("golang.org/toolchain@{version}"))?;
+    let expected = format!("golang.org/toolchain {version} {sum}");
     ensure!(sums.lines().any(|line| line == expected), "tests/go-toolchain.sum lacks {expected}");
 
-    let module = field("Dir")?;
     let dir = cache("tools/go");
     sh.remove_path(&dir)?;
     create_once(&dir, |work| {
@@ -46,6 +43,23 @@ pub(crate) fn install(sh: &Shell) -> anyhow::Result<()> {
         }
         Ok(())
     })
+}
+
+/// A module in Go's cache.
+pub(crate) struct Module {
+    /// Its files, which are read-only.
+    pub(crate) dir: PathBuf,
+    /// Its checksum, as `go.sum` has it.
+    sum: String,
+}
+
+/// Downloads the module `PATH@VERSION`.
+pub(crate) fn download(sh: &Shell, module: &str) -> anyhow::Result<Module> {
+    let json = cmd!(sh, "go mod download -json {module}").ignore_status().read()?;
+    let download: Value = serde_json::from_str(&json)?;
+    let field =
+        |name| download[name].as_str().with_context(|| format!("go: {}", download["Error"]));
+    Ok(Module { dir: field("Dir")?.into(), sum: field("Sum")?.to_owned() })
 }
 
 /// Builds etcd's programs, and returns their directory. `selection` is an argument of the script.
