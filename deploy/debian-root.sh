@@ -9,7 +9,7 @@ set -euo pipefail
 root=$1 packages=$(IFS=, && echo "${*:2}")
 host=$(dpkg --print-architecture)
 arch=${ARCH:-$host}
-cached=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/base/bookworm-$arch${packages:+-$packages}.tar
+cached=$HOME/.cache/orrery/base/bookworm-$arch${packages:+-$packages}.tar
 
 mkdir "$root"
 if [ -f "$cached" ]; then

@@ -8,7 +8,7 @@ set -eu
 cd "$(dirname "$0")"
 
 version=$(go list -m -f '{{.Version}}' go.etcd.io/etcd/server/v3)
-peers=${PEERS_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/orrery/peers/etcd-${version#v}}
+peers=${PEERS_DIR:-$HOME/.cache/orrery/peers/etcd-${version#v}}
 mkdir -p "$peers"
 
 build() {

@@ -28,13 +28,14 @@ type killRun struct {
 	generation   atomic.Int64
 	acknowledged sync.Map
 	// kills counts, by activity, the kills that interrupted it.
-	kills map[string]int
+	kills  map[string]int
+	random *mathrand.Rand
 }
 
 // TestNoKillLosesAWriteOrLeavesPlaintext makes ENCRYPTION_KILLS kills; by default, one in each activity.
 func TestNoKillLosesAWriteOrLeavesPlaintext(t *testing.T) {
 	t.Parallel()
-	r := &killRun{kills: map[string]int{}}
+	r := &killRun{kills: map[string]int{}, random: newRandom(t, 8)}
 	r.encrypted = prepareEncrypted(t, 3)
 	check(t, r.Start("--backup-to=file://"+t.TempDir(), "--backup-key-file="+must(members.WriteSecret(t.TempDir(), "key")),
 		"--backup-trial-interval=2s", "--snapshot-count=100", "--snapshot-catchup-entries=1"))
@@ -61,7 +62,7 @@ func TestNoKillLosesAWriteOrLeavesPlaintext(t *testing.T) {
 	activities := []func(*members.Member){r.killDuringConversions, r.killDuringRotation, r.killDuringTransfer, r.killDuringExport, r.killDuringRestoreTest}
 	for round, total := 0, 0; len(r.kills) < 6 || total < wanted; round++ {
 		expect(t, fmt.Sprint("kills interrupt every activity: ", r.kills), round < 50+2*wanted, true)
-		activities[round%len(activities)](r.Members[mathrand.IntN(3)])
+		activities[round%len(activities)](r.Members[r.random.IntN(3)])
 		total = 0
 		for _, count := range r.kills {
 			total += count
@@ -104,7 +105,7 @@ func (r *killRun) killDuring(m *members.Member, activity, text string, within ti
 	for end := time.Now().Add(10 * time.Second); !isActive() && time.Now().Before(end); {
 		time.Sleep(time.Millisecond)
 	}
-	time.Sleep(mathrand.N(within))
+	time.Sleep(time.Duration(r.random.Int64N(int64(within))))
 	m.Process.Send(syscall.SIGSTOP)
 	if isActive() {
 		r.kills[activity]++
@@ -141,7 +142,7 @@ func (r *killRun) killDuringConversions(m *members.Member) {
 	check(r.t, m.Start())
 	r.killDuring(m, "decryption", "", 600*time.Millisecond, func() bool { list := keysOf(m); return list.Active == nil && len(list.Keys) > 0 })
 	// In other rounds, the member turns back halfway.
-	if r.kills["encryption"] == 0 || mathrand.IntN(2) == 0 {
+	if r.kills["encryption"] == 0 || r.random.IntN(2) == 0 {
 		r.wait()
 		found := strings.Join(must(m.FilesWith(planted)), " ")
 		contains(r.t, found, ".sst", ".log")

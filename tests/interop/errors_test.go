@@ -1,6 +1,7 @@
 package interop
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -8,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -215,30 +217,40 @@ func TestAPutWhoseMajorityFallsSilentIsOfUnknownOutcome(t *testing.T) {
 // Puts that are on their way to a leader that falls silent, or dies, are done by the next one, each once.
 func TestPutsOutliveTheirLeader(t *testing.T) {
 	t.Parallel()
-	const putters, puts = 8, 40
 	ctx, c := deadline(t), startCluster(t, 3)
 	leader := c.leader()
 	at := c.raw(t, (leader+1)%3)
+	putting, stop := context.WithCancel(ctx)
+	var puts [8]atomic.Int64
 	var everybody sync.WaitGroup
-	for putter := range putters {
+	defer everybody.Wait()
+	defer stop()
+	for putter := range puts {
 		everybody.Go(func() {
-			for range puts {
-				request := &pb.PutRequest{Key: fmt.Append(nil, putter)}
-				if _, err := at.kv.Put(ctx, request); err != nil {
+			for ; putting.Err() == nil; puts[putter].Add(1) {
+				if _, err := at.kv.Put(ctx, &pb.PutRequest{Key: fmt.Append(nil, putter)}); err != nil {
 					t.Error(err)
+					return
 				}
-				time.Sleep(10 * time.Millisecond)
 			}
 		})
 	}
-	time.Sleep(100 * time.Millisecond)
+	goOn := func() {
+		for putter := range puts {
+			before := puts[putter].Load()
+			eventually(t, "more puts", func() bool { return puts[putter].Load() > before+2 })
+		}
+	}
+	goOn()
 	c.silence(leader)
+	goOn()
+	stop()
 	everybody.Wait()
 	c.Members[leader].Process.Send(syscall.SIGCONT)
-	for putter := range putters {
+	for putter := range puts {
 		found, err := at.kv.Range(ctx, &pb.RangeRequest{Key: fmt.Append(nil, putter)})
 		check(t, err)
-		expect(t, "puts that were done", found.Kvs[0].Version, int64(puts))
+		expect(t, "puts that were done", found.Kvs[0].Version, puts[putter].Load())
 	}
 }
 

@@ -31,6 +31,7 @@ type server struct {
 	lease       pb.LeaseClient
 	watch       pb.WatchClient
 	maintenance pb.MaintenanceClient
+	isEtcd      bool
 }
 
 func connectTo(t *testing.T, m *members.Member) server {
@@ -42,6 +43,7 @@ func connectTo(t *testing.T, m *members.Member) server {
 	return server{
 		kv: pb.NewKVClient(connection), lease: pb.NewLeaseClient(connection),
 		watch: pb.NewWatchClient(connection), maintenance: pb.NewMaintenanceClient(connection),
+		isEtcd: m.Path == os.Getenv("ETCD"),
 	}
 }
 
@@ -56,7 +58,9 @@ func (s server) ask(ctx context.Context, request proto.Message) (proto.Message, 
 	case *pb.TxnRequest:
 		return s.kv.Txn(ctx, request)
 	case *pb.CompactionRequest:
-		return s.kv.Compact(ctx, request)
+		// Until its compaction has ended, etcd's hash of an empty store includes the compacted versions.
+		isPhysical := request.Physical || s.isEtcd
+		return s.kv.Compact(ctx, &pb.CompactionRequest{Revision: request.Revision, Physical: isPhysical})
 	case *pb.LeaseGrantRequest:
 		return s.lease.LeaseGrant(ctx, request)
 	case *pb.LeaseRevokeRequest:

@@ -25,6 +25,13 @@ pub fn orrery() -> PathBuf {
     std::env::var_os("CARGO_BIN_EXE_orrery").map_or_else(beside, PathBuf::from)
 }
 
+/// Prints and returns the seed of a randomized test: `SEED`, or else 1.
+pub fn seed() -> u64 {
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("SEED is a number"));
+    eprintln!("SEED={seed}");
+    seed
+}
+
 /// Wraps `message` in a gRPC request that carries an auth token.
 pub fn with_token<T>(message: T, token: &str) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);

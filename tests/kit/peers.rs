@@ -12,9 +12,8 @@ pub fn etcd() -> Option<PathBuf> {
     let cached = || {
         let (_, rest) = include_str!("../go.mod").split_once(SERVER_MODULE)?;
         let version = rest.split_whitespace().next()?;
-        let cache =
-            variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
-        Some(cache.join(format!("orrery/peers/etcd-{version}/etcd"))).filter(|path| path.is_file())
+        let built = variable("HOME")?.join(format!(".cache/orrery/peers/etcd-{version}/etcd"));
+        built.is_file().then_some(built)
     };
     variable("ETCD").or_else(cached)
 }

@@ -19,7 +19,7 @@ if [ -n "${KUBE_BIN:-}" ]; then
 fi
 
 version=$(go list -m -f '{{.Version}}' k8s.io/kubernetes)
-built=${PEERS_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/orrery/peers/kubernetes-${version#v}}
+built=${PEERS_DIR:-$HOME/.cache/orrery/peers/kubernetes-${version#v}}
 mkdir -p "$built"
 
 # What the programs say that they are; the commit and the day are nobody's.

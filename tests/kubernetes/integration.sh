@@ -12,7 +12,7 @@ server=$(realpath "$1") tests=${2:-.}
 cd "$(dirname "$0")"
 
 version=$(go list -m -f '{{.Version}}' k8s.io/kubernetes)
-built=${PEERS_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/orrery/peers/kubernetes-${version#v}}
+built=${PEERS_DIR:-$HOME/.cache/orrery/peers/kubernetes-${version#v}}
 suite=$built/etcd-integration.test
 if [ ! -x "$suite" ]; then
     echo "building Kubernetes' integration tests" >&2

@@ -8,7 +8,7 @@ program=$1
 shift
 binaries=$("$(dirname "$0")/build.sh")
 # Kept, so that it is this program that gets the signals, and nothing is left behind.
-kept=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/kubernetes
+kept=$HOME/.cache/orrery/kubernetes
 mkdir -p "$kept"
 nice -n 5 go build -C "$(dirname "$0")" -o "$kept/$program.$$" "./$program"
 mv "$kept/$program.$$" "$kept/$program"

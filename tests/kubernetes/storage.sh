@@ -13,7 +13,7 @@ packages=${2:-storage/etcd3 storage/storagebackend/factory registry/generic/regi
 cd "$(dirname "$0")"
 
 version=$(go list -m -f '{{.Version}}' k8s.io/apiserver)
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/peers/apiserver-${version#v}
+cache=$HOME/.cache/orrery/peers/apiserver-${version#v}
 if [ ! -d "$cache" ]; then
     rm -rf "$cache.new"
     mkdir -p "$(dirname "$cache")"

@@ -68,12 +68,11 @@ async fn follower_conforms() {
     on_servers(setup, |_| true).await.check("a follower of three");
 }
 
-/// `ORRERY_CONFORMANCE_SEED` selects a different fault schedule.
+/// `SEED` selects a different fault schedule.
 #[tokio::test]
 #[ignore = "long"]
 async fn conforms_under_faults() {
-    let value = env::var("ORRERY_CONFORMANCE_SEED").ok().filter(|text| !text.is_empty());
-    let seed = value.map_or(1, |text| text.parse().expect("ORRERY_CONFORMANCE_SEED is a number"));
+    let seed = testkit::seed();
     let mut nemesis = Nemesis::new(Nemesis::setup().start().await, seed).await;
     let mut server = Server::connect(nemesis.cluster.client_address(nemesis.target)).await;
     let mut outcome = Outcome::default();

@@ -13,7 +13,7 @@
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 suites_dir=${SUITES_DIR:-$here}
-caches=${XDG_CACHE_HOME:-$HOME/.cache}/orrery/$(basename "$suites_dir")
+caches=$HOME/.cache/orrery/$(basename "$suites_dir")
 # The longest run of one suite on one server.
 seconds_max=1800
 

@@ -82,6 +82,14 @@ pub(crate) fn cache(path: &str) -> PathBuf {
     env::home_dir().expect("cargo has found a home directory").join(".cache/orrery").join(path)
 }
 
+/// Prints and returns the seed for a run that is to try new inputs: `SEED`, or else the time.
+pub(crate) fn new_seed(sh: &Shell) -> String {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let seed = option_or(sh, "SEED", &now.as_secs().to_string());
+    println!("SEED={seed}");
+    seed
+}
+
 /// Returns a path in cargo's target directory.
 pub(crate) fn target(sh: &Shell, path: &str) -> PathBuf {
     sh.current_dir().join(option_or(sh, "CARGO_TARGET_DIR", "target")).join(path)

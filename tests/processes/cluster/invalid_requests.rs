@@ -187,8 +187,7 @@ async fn cancels_watch_with_negative_revision() {
 async fn responds_to_mutated_messages() {
     let cluster = Cluster::start(1).await;
     let channel = cluster.channel(0).await;
-    let seed = mutation::seed();
-    println!("seed {seed}");
+    let seed = testkit::seed();
     for (method, valid) in UNARY_METHODS {
         for case in 0..MUTATIONS {
             let message = mutation::mutate(&valid(), seed + case);

@@ -3,7 +3,7 @@
 
 mod encoder;
 
-use std::{env, sync::Arc};
+use std::sync::Arc;
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use rustls::{
@@ -11,6 +11,7 @@ use rustls::{
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, ServerName},
 };
+use testkit::seed;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
@@ -118,12 +119,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
         }
     }
-}
-
-fn seed() -> u64 {
-    let seed = env::var("SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-    eprintln!("SEED={seed}");
-    seed
 }
 
 /// Sends every authority. Each path has a distinct response, which proves that the other fields

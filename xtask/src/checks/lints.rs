@@ -72,8 +72,11 @@ fn scripts(sh: &Shell) -> anyhow::Result<()> {
     }
     let shebang = "^#!(/usr/bin/env |/bin/)(ba)?sh";
     let all = cmd!(sh, "git grep --untracked -lE {shebang} -- :!*.rs :!*.go :!*.md").read()?;
+    // Files that are only sourced need no shebang.
+    let sourced = cmd!(sh, "git ls-files *.bash").read()?;
     let older = sh.read_file("tests/unlinted-scripts.txt")?;
-    let scripts = all.lines().filter(|script| !older.lines().any(|line| line == *script));
+    let mut scripts = BTreeSet::from_iter(all.lines().chain(sourced.lines()));
+    scripts.retain(|script| !older.lines().any(|line| line == *script));
     let check = cmd!(sh, "shellcheck --external-sources --source-path=SCRIPTDIR {scripts...}");
     Ok(check.quiet().run()?)
 }

@@ -1,23 +1,25 @@
 //! The tests that cargo builds: unit and process tests, simulations, fuzzing and the fault tests.
 
-use std::{
-    path::PathBuf,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::path::PathBuf;
 
 use xshell::{Cmd, Shell, cmd};
 
 use super::{etcd, peers, shipped};
 use crate::{
     bench, local,
-    task::{Task, flag, option, option_or, target, task},
+    task::{Task, flag, new_seed, option, option_or, target, task},
     tools,
 };
 
 pub(crate) const TASKS: &[Task] = &[
-    task("rust-tests", "all that are not marked `long` (TESTS takes a nextest filter)", |sh| {
-        Ok(nextest(sh)?.args(flag(sh, "-E", "TESTS")).run()?)
-    }),
+    task(
+        "rust-tests",
+        "all that are not marked `long` (TESTS takes a nextest filter; SEED=1)",
+        |sh| {
+            let tests = nextest(sh)?.env("PROPTEST_RNG_SEED", option_or(sh, "SEED", "1"));
+            Ok(tests.args(flag(sh, "-E", "TESTS")).run()?)
+        },
+    ),
     task("rust-tests-long", "those marked `long`", |sh| {
         nextest(sh)?.args(["--profile", "long", "--run-ignored", "only"]).run()?;
         let bbolt = nextest(sh)?.args(["--lib", "-E", "test(/^bbolt::/)"]);
@@ -59,9 +61,8 @@ pub(crate) const TASKS: &[Task] = &[
         Ok(conformance(sh, "_conforms")?.run()?)
     }),
     task("conformance-fuzz", "random programs against etcd (SECONDS=1800, SEED=first)", |sh| {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs().to_string();
         sh.set_var("ORRERY_FUZZ_SECONDS", option_or(sh, "SECONDS", "1800"));
-        sh.set_var("ORRERY_FUZZ_SEED", option_or(sh, "SEED", &now));
+        sh.set_var("ORRERY_FUZZ_SEED", new_seed(sh));
         Ok(conformance(sh, "random_programs")?.run()?)
     }),
     task("golden", "recorded flags and errors against etcd (ORRERY_GOLDEN_RECORD=1)", |sh| {

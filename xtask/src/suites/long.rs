@@ -10,12 +10,13 @@ use super::{
     step::{Outcome, Output, Runner},
 };
 use crate::{
-    task::{cache, items, option, subtask},
+    task::{cache, items, new_seed, option, subtask},
     tools::{self, go},
 };
 
 /// The steps that need neither Go nor root.
 const RUST_STEPS: &[&str] = &[
+    "rust-tests",
     "rust-tests-long",
     "simulate",
     "simulate-witness",
@@ -30,6 +31,7 @@ const RUST_STEPS: &[&str] = &[
 const GO_STEPS: &[&str] = &[
     "web-ui-test",
     "etcd-suite",
+    "interop",
     "interop-older",
     "recovery",
     "recovery-broken",
@@ -96,8 +98,10 @@ pub(super) fn run(sh: &Shell, runner: &Runner) -> anyhow::Result<()> {
             runner.skip(name, "requires root");
         } else {
             let options = match name {
-                "fuzz" => Some(("SECONDS_EACH", "60")),
-                "jepsen-smoke" => Some(("SEED", "1")),
+                "fuzz" => Some(("SECONDS_EACH", "60".to_owned())),
+                "jepsen-smoke" => Some(("SEED", "1".to_owned())),
+                // The short suites run these with a fixed seed.
+                "rust-tests" | "interop" => Some(("SEED", new_seed(sh))),
                 _ => None,
             };
             let outcome = runner.run(name, subtask(sh, name).envs(options).into(), Output::Live)?;

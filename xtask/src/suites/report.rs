@@ -46,13 +46,14 @@ impl Report {
             lines.extend(self.skips.iter().map(|skip| format!("  - {skip}")));
         }
         lines.extend(self.outcomes.iter().map(table_row));
-        let mut failed_tests = BTreeSet::new();
+        let mut failures = Vec::new();
         for Outcome { name, output, .. } in self.failed() {
             lines.push(format!("=== last lines of {name}"));
             lines.extend_from_slice(&output[output.len().saturating_sub(REPEATED_LINES)..]);
-            failed_tests.extend(output.iter().filter(|line| names_failed_test(line)).cloned());
+            failures.extend(output.iter().filter(|line| describes_failure(line)).cloned());
         }
-        lines.extend(failed_tests);
+        let mut seen = BTreeSet::new();
+        lines.extend(failures.into_iter().filter(|line| seen.insert(line.clone())));
         let mut failed = Vec::from_iter(self.failed().map(|outcome| outcome.name.as_str()));
         if !self.unexpected.is_empty() {
             lines.push("=== skipped, but not in tests/expected-skips.txt".to_owned());
@@ -86,6 +87,10 @@ fn table_row(outcome: &Outcome) -> String {
     format!("  {name:<26} {:6} s {:6} s of CPU  {result}", wall.as_secs(), cpu.as_secs())
 }
 
-fn names_failed_test(line: &str) -> bool {
-    FAILED_TEST_PREFIXES.iter().any(|prefix| line.trim_start().starts_with(prefix))
+/// Returns whether `line` names a failed test, or starts a message of a failed Go test. The logs
+/// of that test's members follow its messages, and hide them from the last lines.
+fn describes_failure(line: &str) -> bool {
+    let line = line.trim_start();
+    FAILED_TEST_PREFIXES.iter().any(|prefix| line.starts_with(prefix))
+        || line.split(' ').next().is_some_and(|place| place.contains("_test.go:"))
 }

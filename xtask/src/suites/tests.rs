@@ -34,6 +34,8 @@ fn reports_failures_with_their_last_lines() {
     check(None, sh("kill -KILL $$"), false, "failed: one");
     check(None, sh("echo why >&2; false"), false, "=== last lines of one\nwhy\n");
     check(None, sh("echo '--- FAIL: TestA'; seq 20; false"), false, "20\n--- FAIL: TestA\n");
+    let message = sh("echo '    a_test.go:7: why'; seq 20; false");
+    check(None, message, false, "20\n    a_test.go:7: why\n");
 }
 
 #[test]

@@ -6,12 +6,6 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 /// Maximum bytes inserted by one mutation.
 const INSERT_MAX: usize = 16;
 
-/// Returns `ORRERY_FUZZ_SEED` if set, otherwise a random seed. A failing test prints it.
-pub(crate) fn seed() -> u64 {
-    let value = std::env::var("ORRERY_FUZZ_SEED").ok();
-    value.map_or_else(|| u64::from(rand::random::<u32>()), |text| text.parse().unwrap())
-}
-
 /// Applies 1 to 4 mutations, deterministically for a given message and seed.
 pub(crate) fn mutate(message: &[u8], seed: u64) -> Bytes {
     let mut rng = StdRng::seed_from_u64(seed);
