@@ -430,9 +430,14 @@ fn read_in(path: &Path, dir: &Path) -> Result<Option<Metadata>, Error> {
         format: u64,
     }
 
-    let text = match std::fs::read_to_string(dir.join(IDENTITY_FILE)) {
+    let file = dir.join(IDENTITY_FILE);
+    let text = match std::fs::read_to_string(&file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let error = io::Error::new(error.kind(), format!("{}: {error}", file.display()));
+            return Err(Error::Io { path: path.to_owned(), error });
+        }
         Err(error) => return Err(Error::Io { path: path.to_owned(), error }),
     };
     let unreadable =
@@ -452,9 +457,12 @@ fn write(dir: &Path, meta: &Metadata) -> io::Result<()> {
 
 /// Makes the name of a directory durable, which may be new.
 fn sync_parent(dir: &Path) -> io::Result<()> {
-    match dir.canonicalize()?.parent() {
-        Some(parent) => File::open(parent)?.sync_all(),
-        None => Ok(()),
+    match File::open(dir.join("..")) {
+        // Whoever has made the directory for this user need not let the user read its parent.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            File::open(dir)?.sync_all()
+        }
+        parent => parent?.sync_all(),
     }
 }
 

@@ -241,7 +241,9 @@ impl Engine {
 /// thread that uses the store.
 fn error_logger() -> InfoLogger {
     InfoLogger::new_callback_logger(LogLevel::Error, |level, message| {
-        if matches!(level, LogLevel::Error | LogLevel::Fatal) {
+        // A new database in memory lists its directory before it has created it.
+        let is_expected = message.contains(&format!("reading {MEMORY_DIR} dir NotFound"));
+        if matches!(level, LogLevel::Error | LogLevel::Fatal) && !is_expected {
             warn!(error = unpin(message), "RocksDB reported an error");
         }
     })

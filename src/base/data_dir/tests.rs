@@ -74,6 +74,19 @@ fn persists_identity() {
     assert!(error.ends_with(expected), "{error}");
 }
 
+/// Root may read any directory, so this can fail only for other users.
+#[test]
+fn opens_in_unreadable_parent() {
+    let tmp = TempDir::new().unwrap();
+    let path = tmp.path().join("data");
+    std::fs::create_dir(&path).unwrap();
+    let set_mode = |mode| std::fs::set_permissions(&tmp, PermissionsExt::from_mode(mode)).unwrap();
+    set_mode(0o111);
+    let opened = DataDir::open(&path, DEFAULT);
+    set_mode(0o700);
+    opened.unwrap();
+}
+
 #[test]
 fn incarnations_are_unique() {
     let (one, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
