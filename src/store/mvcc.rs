@@ -190,6 +190,12 @@ impl View {
         history::bounded(&self.snapshot, self.head, ranges, from, limits)
     }
 
+    /// Returns the first key that `revision` changed, without reading the others. A tombstone has
+    /// only its key set. Of a compacted revision, it returns the first that remains.
+    pub fn first_change(&self, revision: Revision) -> Result<Option<KeyValue>, Error> {
+        history::first_change(&self.snapshot, revision)
+    }
+
     /// Returns another view of the same state.
     pub fn share(&self) -> View {
         View { snapshot: self.snapshot.share(), head: self.head }

@@ -230,16 +230,28 @@ func TestCutoverNamesWhoWritesPastIt(t *testing.T) {
 	putExpiring(t, through, "brief")
 	eventually(t, "the lease ends", func() bool { return must(through.Get(ctx, "brief")).Count == 0 })
 	// Nor is a revocation through it, although a lease with that ID exists again.
-	lease := must(through.Grant(ctx, 1000)).ID
+	lease, raw := must(through.Grant(ctx, 1000)).ID, connectTo(t, w.Members[0])
+	replaceLease := func() {
+		must(through.Revoke(ctx, lease))
+		must(raw.lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(lease), TTL: 1000}))
+	}
 	must(through.Put(ctx, "revoked", "v", clientv3.WithLease(lease)))
-	must(through.Revoke(ctx, lease))
-	must(connectTo(t, w.Members[0]).lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(lease), TTL: 1000}))
+	replaceLease()
 	expect(t, "steps", len(w.order("cutover", quietFor, "--dry-run").Steps), 4)
+
+	// These deletions look like the revocations that follow them, which have their revisions.
+	there := newClient(t, old.Endpoints()...)
+	for range 10 {
+		must(through.Put(ctx, "deleted", "v", clientv3.WithLease(lease)))
+		must(there.Delete(ctx, "deleted"))
+		replaceLease()
+	}
+	w.refuses("directly: 10 of its latest revisions", "cutover", quietFor)
 
 	etcdctl(t, old.Endpoints(), "", "put", "/registry/masterleases/192.0.2.7", "v")
 	// They change no key, and their answers have the stranger's revision.
 	must(through.Delete(ctx, "missing"))
-	must(through.Revoke(ctx, lease))
+	replaceLease()
 	w.refuses("the API server at 192.0.2.7 writes to old directly", "cutover", quietFor)
 	must(through.Put(ctx, "afterwards", "v"))
 	expect(t, "the state", w.order("show").Standby.State, "Standby")

@@ -14,7 +14,7 @@ use crate::{
     sync::{SyncTask, follow::POLL_HISTORY},
 };
 use base::{
-    proto::peer::Forwarded,
+    proto::{mvccpb::KeyValue, peer::Forwarded},
     types::{KeyRange, MemberId, Revision},
 };
 use node::{Freshness, peer_rpc::request};
@@ -175,7 +175,7 @@ impl DirectWrites {
                 let revision = change.revision.get();
                 if revision > last
                     || forwarded.contains(&revision)
-                    || is_lease_end(view, &change, |lease| !leases.contains(&lease))?
+                    || is_lease_expiry(view, &change, leases)?
                 {
                     continue;
                 }
@@ -210,33 +210,42 @@ impl DirectWrites {
     }
 }
 
-/// Returns whether `revision` is the revocation of `lease`. If the lease had no keys, the response
-/// to its revocation has the revision of an earlier write instead.
+/// Returns whether `revision`, which the revocation of `lease` has returned, is that revocation. If
+/// the lease had no keys, it is somebody else's write, which may be too large to read in full.
 pub(crate) fn is_revocation(
     view: &View,
     revision: Revision,
     lease: i64,
 ) -> Result<bool, mvcc::Error> {
-    let (changes, _) = view.keys().history(&[KeyRange::From(Bytes::new())], revision, 1)?;
-    match changes.first().filter(|change| change.revision == revision) {
-        Some(change) => is_lease_end(view, change, |attached| attached == lease),
-        None => Ok(false),
-    }
+    let Some(first) = view.keys().first_change(revision)? else { return Ok(false) };
+    Ok(lease_of_deleted(view, &first, revision)? == Some(lease))
 }
 
-/// Returns whether `change` only deletes keys whose lease `has_ended`.
-fn is_lease_end(
+/// Returns whether `change` only deletes keys whose lease no longer exists.
+fn is_lease_expiry(
     view: &View,
     change: &Change,
-    has_ended: impl Fn(i64) -> bool,
+    leases: &HashSet<i64>,
 ) -> Result<bool, mvcc::Error> {
     for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
-        let lease = view.keys().prev_kv(&kv.key, change.revision)?.map_or(0, |before| before.lease);
-        if kv.version != 0 || lease == 0 || !has_ended(lease) {
+        if lease_of_deleted(view, kv, change.revision)?.is_none_or(|id| leases.contains(&id)) {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+/// Returns the lease that a key had, if its change `kv` at `revision` is a deletion.
+fn lease_of_deleted(
+    view: &View,
+    kv: &KeyValue,
+    revision: Revision,
+) -> Result<Option<i64>, mvcc::Error> {
+    if kv.version != 0 {
+        return Ok(None);
+    }
+    let before = view.keys().prev_kv(&kv.key, revision)?;
+    Ok(before.map(|before| before.lease).filter(|lease| *lease != 0))
 }
 
 #[cfg(test)]

@@ -121,8 +121,12 @@ impl RequestRouter {
         operation: command::Operation,
         before: Revision,
     ) -> Result<(Reply, Revision), Error> {
+        // The response for a lease without keys has the revision of somebody's earlier write, which
+        // may not be applied here yet.
         let revoked = match &operation {
-            command::Operation::LeaseRevoke(revoke) => Some(revoke.id),
+            command::Operation::LeaseRevoke(revoke) => {
+                Some((revoke.id, permit.link.head().await?.revision))
+            }
             _ => None,
         };
         let SourceReply { reply, header, is_new_revision, change } =
@@ -143,7 +147,8 @@ impl RequestRouter {
         }
         // A cutover cannot tell the revocation from a direct write once the ID is granted again.
         // An error here can only make it refuse, so the revocation still succeeds.
-        if let Some(lease) = revoked.filter(|_| revision > before)
+        if let Some((lease, earlier)) = revoked
+            && revision.get() > earlier
             && let Ok(true) = off_thread(move || is_revocation(&view, revision, lease)).await
         {
             self.record_revision(revision.get());

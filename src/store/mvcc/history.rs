@@ -144,6 +144,19 @@ pub(super) fn bounded(
     Ok((changes, from.max(head.revision.next())))
 }
 
+/// See [`super::View::first_change`].
+pub(super) fn first_change(rows: &dyn Rows, revision: Revision) -> Result<Option<KeyValue>, Error> {
+    let first = tables::revision_key(SubRevision { main: revision, sub: 0 });
+    let mut cursor = rows.cursor(Table::Revisions);
+    cursor.seek(&first)?;
+    match cursor.row() {
+        Some((key, row)) if parse_key(key)?.main == revision => {
+            Ok(Some(decode(Bytes::copy_from_slice(row))?.kv))
+        }
+        Some(_) | None => Ok(None),
+    }
+}
+
 pub(super) fn versions(
     rows: &dyn Rows,
     head: Head,
