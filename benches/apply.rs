@@ -6,7 +6,10 @@ mod commands;
 #[path = "stored/cpu_time.rs"]
 mod cpu_time;
 
-use base::proto::{
+use criterion::{
+    BatchSize, BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
+};
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::{
         Compare, RangeRequest, RequestOp, TxnRequest,
@@ -14,11 +17,8 @@ use base::proto::{
         request_op::Request,
     },
 };
-use criterion::{
-    BatchSize, BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
-};
-use state_machine::StateMachine;
-use storage::{Location, Storage};
+use orrery_state_machine::StateMachine;
+use orrery_storage::{Location, Storage};
 use tempfile::TempDir;
 
 use crate::{

@@ -2,10 +2,10 @@
 
 use std::{sync::mpsc, thread};
 
-use base::types::LogId;
 use bytes::Bytes;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use raft_log::{Entry, EntryKind, Log, Options, OsFs};
+use orrery_raft_log::{Entry, EntryKind, Log, Options, OsFs};
+use orrery_types::LogId;
 use tempfile::TempDir;
 
 /// Entries per append.

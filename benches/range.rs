@@ -5,11 +5,11 @@ mod commands;
 #[path = "stored/cpu_time.rs"]
 mod cpu_time;
 
-use base::proto::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use state_machine::{StateMachine, View};
-use storage::{Location, Storage};
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_state_machine::{StateMachine, View};
+use orrery_storage::{Location, Storage};
 use tempfile::TempDir;
 
 use crate::{

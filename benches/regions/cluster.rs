@@ -12,9 +12,9 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use orrery_testkit::members::server_under_test;
 use serde::Deserialize;
 use tempfile::TempDir;
-use testkit::members::server_under_test;
 use tokio::process::{Child, Command};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 

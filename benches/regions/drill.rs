@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use base::types::Level;
+use orrery_types::Level;
 use tokio::time::sleep;
 
 use crate::{

@@ -17,7 +17,7 @@ mod start;
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Parser, ValueEnum};
-use testkit::machine;
+use orrery_testkit::machine;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::results::Line;

@@ -9,7 +9,7 @@ use crate::{
     cluster::Cluster,
     results::{Line, seconds},
 };
-use testkit::load::Load;
+use orrery_testkit::load::Load;
 
 const THREE: &str = "eastus,westeurope,japaneast";
 const FIVE: &str = "eastus,westeurope,japaneast,centralus,uksouth";

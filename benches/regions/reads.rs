@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use base::types::Level;
 use orrery_plot::markup::grouped;
+use orrery_types::Level;
 
 use crate::{
     Config,

@@ -1,6 +1,6 @@
 //! The subset of the `orrery sla` report used by the benchmarks.
 
-use base::types::Level;
+use orrery_types::Level;
 use serde::Deserialize;
 
 #[derive(Debug, Deserialize)]

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use orrery_plot::markup::grouped;
-use testkit::{
+use orrery_testkit::{
     members::{Setup, server_under_test},
     rolling_restart::roll,
     statistics::quantile,

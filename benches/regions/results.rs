@@ -1,6 +1,6 @@
 //! Formats and prints the results of a scenario.
 
-use testkit::results::{Table, verdict};
+use orrery_testkit::results::{Table, verdict};
 
 /// One objective and its measured value.
 #[derive(Clone, Debug)]

@@ -1,15 +1,13 @@
 //! Builds Raft log entries and preloaded stores for the microbenchmarks.
 
-use base::{
-    proto::{
-        command::{Command, command::Operation},
-        etcdserverpb::PutRequest,
-    },
-    types::LogId,
-};
 use bytes::Bytes;
-use state_machine::{ApplyResult, Entry, Payload, StateMachine};
-use storage::Storage;
+use orrery_proto::{
+    command::{Command, command::Operation},
+    etcdserverpb::PutRequest,
+};
+use orrery_state_machine::{ApplyResult, Entry, Payload, StateMachine};
+use orrery_storage::Storage;
+use orrery_types::LogId;
 
 pub(crate) const VALUE_BYTES: usize = 256;
 

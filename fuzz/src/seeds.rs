@@ -13,19 +13,16 @@ use crate::targets::{
     log_files::options,
     request::ONE_MESSAGE,
 };
-use api::grpc::method;
-use base::{
-    proto::{
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, LeaseGrantRequest, MemberAddRequest, PutRequest,
-            RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-            compare::TargetUnion, request_op, watch_request::RequestUnion,
-        },
-        peer,
+use orrery_api::grpc::method;
+use orrery_proto::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseGrantRequest, MemberAddRequest, PutRequest, RangeRequest,
+        RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, compare::TargetUnion, request_op,
+        watch_request::RequestUnion,
     },
-    types::{ClusterId, LogId, MemberId, TraceContext, Vote},
+    peer,
 };
-use raft::{
+use orrery_raft::{
     frame,
     message::{
         AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd,
@@ -34,7 +31,8 @@ use raft::{
     },
     transport::handshake::{Hello, HelloReply, Lane, Refusal},
 };
-use raft_log::{Entry, EntryKind, FaultyFs, FileSystem, Log};
+use orrery_raft_log::{Entry, EntryKind, FaultyFs, FileSystem, Log};
+use orrery_types::{ClusterId, LogId, MemberId, TraceContext, Vote};
 
 /// Environment variable naming the directory that a target writes its seeds to at startup.
 const SEEDS_DIR_ENV: &str = "ORRERY_FUZZ_SEEDS";

@@ -16,17 +16,14 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use base::{
-    proto::{
-        authpb::{Permission, permission},
-        etcdserverpb::{
-            AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
-            AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
-            auth_client::AuthClient,
-        },
+use orrery_proto::{
+    authpb::{Permission, permission},
+    etcdserverpb::{
+        AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+        AuthUserGrantRoleRequest, AuthenticateRequest, auth_client::AuthClient,
     },
-    tls::{CertificateAuthority, Usage},
 };
+use orrery_tls::{CertificateAuthority, Usage};
 use tonic::{
     Status,
     body::Body,

@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use base::proto::etcdserverpb::{
-    DefragmentRequest, HashKvRequest, HashKvResponse, Member, MemberAddRequest, MemberListRequest,
-    MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, SnapshotRequest,
-    StatusRequest, StatusResponse, cluster_client::ClusterClient, kv_client::KvClient,
-    maintenance_client::MaintenanceClient,
-};
-use base::proto::{
+use orrery_proto::{
     care::{CareStatusRequest, care_client::CareClient},
+    etcdserverpb::{
+        DefragmentRequest, HashKvRequest, HashKvResponse, Member, MemberAddRequest,
+        MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
+        RangeRequest, SnapshotRequest, StatusRequest, StatusResponse,
+        cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    },
     read_mode::{ReadMode, ReadModeSet},
 };
 use tokio::time::{sleep, timeout};

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use base::proto::{
+use bytes::Bytes;
+use orrery_proto::{
     SharedEvent,
     etcdserverpb::{PutRequest, PutResponse, WatchResponse},
     mvccpb::Event,
 };
-use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 

@@ -2,7 +2,8 @@
 
 use std::{error::Error, time::Duration};
 
-use base::proto::{
+use futures::stream;
+use orrery_proto::{
     etcdserverpb::{
         LeaseKeepAliveRequest, LeaseKeepAliveResponse, TxnRequest, kv_client::KvClient,
         lease_client::LeaseClient, request_op::Request as TxnOp,
@@ -10,7 +11,6 @@ use base::proto::{
     v3electionpb::election_client::ElectionClient,
     v3lockpb::lock_client::LockClient,
 };
-use futures::stream;
 use tonic::{Code, Status};
 
 use crate::{
@@ -282,7 +282,7 @@ fn never_connected(status: &Status) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use base::proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
+    use orrery_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
 
     use super::*;
 

@@ -11,7 +11,7 @@ mod wire;
 
 use std::collections::BTreeMap;
 
-use base::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use orrery_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -113,7 +113,7 @@ struct RunArgs {
     secure: bool,
     /// Serve linearizable reads by leader-lease or commit-wait.
     #[arg(long)]
-    read_mode: Option<base::proto::read_mode::ReadMode>,
+    read_mode: Option<orrery_proto::read_mode::ReadMode>,
     /// Output directory for the history, logs and report.
     #[arg(long, default_value = "jepsen-run")]
     out: PathBuf,
@@ -206,7 +206,7 @@ fn run_one(args: &RunArgs, work_dir: &Path) -> Result<ExitCode> {
         clock_shim: shim(),
         secure: args.secure,
         read_mode: args.read_mode,
-        began_at: testkit::tool::run("date", &["--iso-8601=seconds"])?.trim().to_owned(),
+        began_at: orrery_testkit::tool::run("date", &["--iso-8601=seconds"])?.trim().to_owned(),
     };
     print(&format!("{} under {}, seed {seed}", plan.workload.name(), plan.nemesis.name()));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -222,7 +222,7 @@ fn run_one(args: &RunArgs, work_dir: &Path) -> Result<ExitCode> {
         others: (0..args.members).map(log).collect(),
     };
     fs::write(args.out.join("report.html"), report::html(&history, &results, &links))?;
-    let cell = Cell::from(&history, &results, &testkit::tool::commit());
+    let cell = Cell::from(&history, &results, &orrery_testkit::tool::commit());
     fs::write(args.out.join("cell.json"), serde_json::to_string_pretty(&cell)?)?;
     for fault in &history.faults {
         let recovered = fault.recovered.map(|at| Duration::from_nanos(at - fault.ended));

@@ -5,7 +5,7 @@ pub mod summary;
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result};
-use testkit::results::Block;
+use orrery_testkit::results::Block;
 
 use crate::{nemesis::Nemesis, server::Kind, workload::Workload};
 use summary::Cell;

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
     watch_client::WatchClient, watch_request::RequestUnion,
 };

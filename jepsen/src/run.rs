@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use base::proto::{etcdserverpb::WatchCreateRequest, read_mode::ReadMode};
+use orrery_proto::{etcdserverpb::WatchCreateRequest, read_mode::ReadMode};
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::{
     sync::watch,

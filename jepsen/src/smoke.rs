@@ -1,7 +1,7 @@
 //! The smoke suite: runs that must pass, and positive controls (injected bugs) that must be
 //! detected to show that the harness works.
 
-use base::proto::read_mode::ReadMode::{self, CommitWait, LeaderLease};
+use orrery_proto::read_mode::ReadMode::{self, CommitWait, LeaderLease};
 
 use crate::{nemesis::Nemesis, workload::Workload};
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 pub use network::{NetFaults, Network, Side};
-pub use testkit::disk::Disk;
+pub use orrery_testkit::disk::Disk;
 
 /// Usual size of a disk.
 pub const DISK_MIB: u32 = 1024;

@@ -3,25 +3,23 @@
 
 use std::collections::BTreeMap;
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse, PutRequest,
-            PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest,
-            TxnResponse,
-            compare::{CompareResult, CompareTarget, TargetUnion},
-            range_request::{SortOrder, SortTarget},
-            request_op::Request,
-            response_op::Response,
-        },
-        mvccpb::KeyValue,
-    },
-    types::{KeyRange, LeaseId, Revision},
-};
 use bytes::Bytes;
 use imbl::OrdMap;
-use state_machine::{Compaction, Rejection, Reply};
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse, PutRequest,
+        PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest,
+        TxnResponse,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        response_op::Response,
+    },
+    mvccpb::KeyValue,
+};
+use orrery_state_machine::{Compaction, Rejection, Reply};
+use orrery_types::{KeyRange, LeaseId, Revision};
 
 /// A persistent map. Clones share structure, so each revision costs only its changes.
 pub type Map = OrdMap<Bytes, KeyValue>;

@@ -3,12 +3,12 @@
 
 use std::{fs, path::Path};
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
     AuthenticateRequest, LeaseGrantRequest, PutRequest, RangeRequest, auth_client::AuthClient,
     kv_client::KvClient, lease_client::LeaseClient,
 };
-use testkit::{
+use orrery_testkit::{
     members::Setup,
     wait::{expect, until},
     with_token,

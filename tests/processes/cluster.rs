@@ -46,4 +46,4 @@ mod wanted_members;
 mod watchers;
 mod weak_keys;
 
-use testkit::members;
+use orrery_testkit::members;

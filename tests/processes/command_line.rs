@@ -11,17 +11,17 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use base::proto::etcdserverpb::{DowngradeRequest, maintenance_client::MaintenanceClient};
 use invalid_input::{command_error, last_line};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use orrery_proto::etcdserverpb::{DowngradeRequest, maintenance_client::MaintenanceClient};
 use tempfile::TempDir;
 
 /// Returns a command that runs the binary in `dir`, without `ETCD_*` environment variables.
 fn orrery(dir: &Path) -> Command {
-    let mut command = Command::new(testkit::orrery());
+    let mut command = Command::new(orrery_testkit::orrery());
     command.current_dir(dir).stdin(Stdio::null());
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("ETCD_") {
@@ -231,7 +231,7 @@ fn raises_open_file_limit_to_hard_limit() {
     let dir = TempDir::new().unwrap();
     let mut shell = Command::new("sh");
     shell.current_dir(dir.path()).args(["-c", "ulimit -S -n 256 && exec \"$0\" \"$@\""]);
-    let mut member = Member::spawn(shell.arg(testkit::orrery()).args(ANY_PORTS));
+    let mut member = Member::spawn(shell.arg(orrery_testkit::orrery()).args(ANY_PORTS));
     member.wait_for("ready to serve client requests");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", member.child.id())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
@@ -271,7 +271,7 @@ fn waiting_member_gives_systemd_the_reason() {
     let mut command = orrery(dir.path());
     command.args(ANY_PORTS).args([&members, "--join-token-file=token"]);
     let mut child = command.env("NOTIFY_SOCKET", &path).spawn().unwrap();
-    socket.set_read_timeout(Some(testkit::wait::DEADLINE)).unwrap();
+    socket.set_read_timeout(Some(orrery_testkit::wait::DEADLINE)).unwrap();
     let mut text = [0; 256];
     let length = socket.recv(&mut text);
     child.kill().unwrap();
@@ -285,7 +285,7 @@ fn waiting_member_gives_systemd_the_reason() {
 fn runs_when_invoked_as_etcd() {
     let dir = TempDir::new().unwrap();
     let etcd = dir.path().join("etcd");
-    std::os::unix::fs::symlink(testkit::orrery(), &etcd).unwrap();
+    std::os::unix::fs::symlink(orrery_testkit::orrery(), &etcd).unwrap();
     let version = Command::new(etcd).arg("--version").output().unwrap();
     assert!(version.stdout.starts_with(b"etcd Version: 3.7."), "{version:?}");
 }
@@ -311,7 +311,7 @@ fn unsafe_flags_log_warnings() {
 
 #[test]
 fn ignores_disk_fault_without_its_flag() {
-    use base::fs::stall::{Stall, StallControl, SyncDelay};
+    use orrery_fs::stall::{Stall, StallControl, SyncDelay};
     let dir = TempDir::new().unwrap();
     let until = std::time::SystemTime::now() + std::time::Duration::from_hours(1);
     StallControl::new(dir.path()).set(Stall { delay: SyncDelay::Hung, until }).unwrap();
@@ -452,7 +452,8 @@ fn completions_and_man_pages_cover_all_commands() {
         String::from_utf8(output.stdout).unwrap()
     };
     run(&["completion", "--man", "man"]);
-    let usage = cli::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
+    let usage =
+        orrery_server::config::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
     let names = usage.filter_map(|line| line.split(' ').next());
     for name in names.filter(|name| name.starts_with(char::is_lowercase) && *name != "help") {
         assert!(dir.path().join(format!("man/orrery-{name}.1")).exists(), "{name}");
@@ -464,7 +465,7 @@ fn completions_and_man_pages_cover_all_commands() {
              _orrery orrery ${{COMP_WORDS[-1]}} ${{COMP_WORDS[-2]}}; echo ${{COMPREPLY[*]}}",
             run(&["completion", "bash"])
         );
-        testkit::tool::run_with_input("bash", &[], &script).unwrap()
+        orrery_testkit::tool::run_with_input("bash", &[], &script).unwrap()
     };
     assert_eq!(complete("--members-f"), "--members-file\n");
     assert_eq!(complete("backup restore --dry"), "--dry-run\n");

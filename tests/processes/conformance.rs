@@ -28,15 +28,15 @@ use std::{env, fs, time::Duration};
 
 use disruption::Nemesis;
 use members::{Cluster, Setup};
-use request::Request;
-use run::{NoFaults, Outcome};
-use script::{Case, Exchange, Script};
-use server::Server;
-use testkit::{
+use orrery_testkit::{
     machine::{announce, skip},
     members,
     peers::etcd,
 };
+use request::Request;
+use run::{NoFaults, Outcome};
+use script::{Case, Exchange, Script};
+use server::Server;
 
 #[test]
 fn state_machine_conforms() {
@@ -72,7 +72,7 @@ async fn follower_conforms() {
 #[tokio::test]
 #[ignore = "long"]
 async fn conforms_under_faults() {
-    let seed = testkit::seed();
+    let seed = orrery_testkit::seed();
     let mut nemesis = Nemesis::new(Nemesis::setup().start().await, seed).await;
     let mut server = Server::connect(nemesis.cluster.client_address(nemesis.target)).await;
     let mut outcome = Outcome::default();

@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use base::proto::{
+use futures::{StreamExt, stream};
+use members::{Cluster, Setup};
+use orrery_proto::{
     etcdserverpb::{
         AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
         PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
@@ -12,9 +14,7 @@ use base::proto::{
     },
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
-use futures::{StreamExt, stream};
-use members::{Cluster, Setup};
-use testkit::{
+use orrery_testkit::{
     http, members,
     wait::{expect, until},
 };

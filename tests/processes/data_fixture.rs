@@ -16,7 +16,7 @@ use etcd_client::{
     AlarmAction, AlarmOptions, AlarmType, Client, Error, GetOptions, LeaseGrantOptions,
     LeaseTimeToLiveOptions, Permission, PermissionType, PutOptions, UserAddOptions, WatchOptions,
 };
-use testkit::{
+use orrery_testkit::{
     members::{Cluster, Setup},
     wait::DEADLINE,
 };
@@ -249,7 +249,7 @@ async fn rejects_data_dir_of_newer_format() {
     fs::write(&identity, before.replacen("\"format\": 1", "\"format\": 999", 1)).unwrap();
     cluster.restart(&[0]).await.unwrap_err();
     let log = cluster.log(0);
-    let newest = base::types::Format::NEWEST;
+    let newest = orrery_proto::Format::NEWEST;
     let msg = format!(
         "has format 999, and this release reads formats up to {newest}; start a newer release"
     );
@@ -280,7 +280,7 @@ async fn rejects_peer_with_newer_format() {
     let mut resp = Vec::new();
     // The member may close the connection with a reset.
     let _ = peer.read_to_end(&mut resp);
-    let prefix = [&b"\0orrery\n"[..], &base::types::Format::NEWEST.0.to_le_bytes()].concat();
+    let prefix = [&b"\0orrery\n"[..], &orrery_proto::Format::NEWEST.0.to_le_bytes()].concat();
     assert!(resp.starts_with(&prefix), "{resp:?}");
     let text = String::from_utf8_lossy(&resp);
     assert!(text.contains("its connections have a newer format"), "{text}");

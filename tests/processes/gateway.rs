@@ -13,8 +13,8 @@ mod websocket;
 use std::{env, path::PathBuf};
 
 use members::{Cluster, Setup};
+use orrery_testkit::{http, machine::skip, members, peers::etcd};
 use samples::Samples;
-use testkit::{http, machine::skip, members, peers::etcd};
 
 #[tokio::test]
 async fn responses_match_golden_file() {

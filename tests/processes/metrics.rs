@@ -8,7 +8,7 @@ use std::{
 
 use etcd_client::{AlarmAction, AlarmType, Compare, CompareOp, MemberAddOptions, Txn, TxnOp};
 use members::{Cluster, Setup};
-use testkit::{
+use orrery_testkit::{
     http,
     machine::skip,
     members, peers,

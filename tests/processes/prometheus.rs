@@ -22,14 +22,14 @@ use nix::{
     fcntl::{FallocateFlags, fallocate},
     sys::statvfs::statvfs,
 };
-use serde_json::Value;
-use testkit::{
+use orrery_testkit::{
     http,
     machine::skip,
     members,
     port::Port,
     wait::{expect, until},
 };
+use serde_json::Value;
 use tokio::{sync::Mutex, time::sleep};
 
 /// The scrape job name.
@@ -95,7 +95,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
 
     let endpoints = cluster.endpoints().join(",");
     let set = ["read-mode", "set", "commit-wait", "--force", "--endpoints", &endpoints];
-    assert!(Command::new(testkit::orrery()).args(set).output().unwrap().status.success());
+    assert!(Command::new(orrery_testkit::orrery()).args(set).output().unwrap().status.success());
     prometheus.wait_firing(&["orreryReadModeFallback"]).await;
     files.check_alerts(&prometheus).await;
     let follower = (cluster.leader().await + 1) % 3;

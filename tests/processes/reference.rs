@@ -41,13 +41,13 @@ fn check(name: &str, page: &str) {
 fn flags_page_is_current() {
     let golden = include_str!("../golden/flags.txt").lines();
     let etcd_flags: Vec<_> = golden.filter_map(|line| line.split('\t').next()).collect();
-    check("flags", &cli::config::flag_reference(&etcd_flags));
+    check("flags", &orrery_server::config::flag_reference(&etcd_flags));
 }
 
 #[test]
 fn metrics_page_is_current() {
     let mut page = METRICS.to_owned();
-    for (name, family) in web::Metrics::descriptors() {
+    for (name, family) in orrery_web::Metrics::descriptors() {
         let labels: Vec<_> = family.labels.iter().map(|label| format!("`{label}`")).collect();
         let kind = family.kind.as_str();
         page += &format!("| `{name}` | {kind} | {} | {} |\n", labels.join(", "), family.help);
@@ -60,7 +60,8 @@ fn command_pages_are_current() {
     let mut connection = option_rows(&help("orrery snapshot save").unwrap());
     connection.retain(|row| row.contains("[env: "));
     // The usage lines also name subcommands, which are rejected at the top level.
-    let usage = cli::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
+    let usage =
+        orrery_server::config::USAGE.lines().filter_map(|line| line.strip_prefix("  orrery "));
     let words: BTreeSet<_> = usage.flat_map(str::split_whitespace).collect();
     let names = words.iter().filter(|word| word.starts_with(char::is_lowercase));
     let commands = names.map(|name| format!("orrery {name}")).chain(["etcdutl".to_owned()]);

@@ -1,5 +1,5 @@
 //! Multi-region tests with real members: leader placement, failover, and that no write is lost.
-//! Policy validation and placement rules have unit tests in `src/base/region/`.
+//! Policy validation and placement rules have unit tests in `src/region-policy/`.
 
 mod eligibility;
 mod recovery;
@@ -8,7 +8,9 @@ mod witness;
 
 use std::process::Command;
 
-use base::proto::{
+use eligibility::wait_passive;
+use members::{Cluster, Setup};
+use orrery_proto::{
     etcdserverpb::{
         AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
         auth_client::AuthClient,
@@ -20,9 +22,7 @@ use base::proto::{
         regions_client::RegionsClient,
     },
 };
-use eligibility::wait_passive;
-use members::{Cluster, Setup};
-use testkit::{
+use orrery_testkit::{
     load::{LIGHT, Load},
     members,
     wait::{expect, until, until_blocking},
@@ -219,7 +219,7 @@ fn tool(cluster: &Cluster, arguments: &[&str]) -> std::process::Output {
 }
 
 fn tool_at(endpoints: &str, arguments: &[&str]) -> std::process::Output {
-    let mut command = Command::new(testkit::orrery());
+    let mut command = Command::new(orrery_testkit::orrery());
     command.arg("region").args(arguments).args(["--endpoints", endpoints]);
     command.output().unwrap()
 }

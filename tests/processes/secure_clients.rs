@@ -9,7 +9,7 @@ use etcd_client::{
     TxnOp, WatchOptions, WatchResponse, WatchStream,
 };
 use members::{Cluster, Setup};
-use testkit::{
+use orrery_testkit::{
     members,
     wait::{DEADLINE, expect, until},
 };

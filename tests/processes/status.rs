@@ -12,7 +12,7 @@ use etcd_client::Permission;
 use serde_json::Value;
 
 use crate::cluster::listed::Listed;
-use testkit::{
+use orrery_testkit::{
     disk::Disk,
     machine::{announce, skip},
     members::{Cluster, Setup},
@@ -21,7 +21,7 @@ use testkit::{
 };
 
 fn orrery(arguments: &[&str]) -> Output {
-    Command::new(testkit::orrery()).args(arguments).env_clear().output().unwrap()
+    Command::new(orrery_testkit::orrery()).args(arguments).env_clear().output().unwrap()
 }
 
 /// Waits until `orrery status` exits with `code` and shows all of `expected` on one screen.
@@ -117,7 +117,7 @@ async fn names_a_full_disk() {
     let space = nix::sys::statvfs::statvfs(disk.path()).unwrap();
     let bytes = space.blocks_available() * space.fragment_size() - (30 << 20);
     let file = disk.path().join("other").display().to_string();
-    testkit::tool::run("fallocate", &["--length", &bytes.to_string(), &file]).unwrap();
+    orrery_testkit::tool::run("fallocate", &["--length", &bytes.to_string(), &file]).unwrap();
     names(
         "full disk",
         &flags,
@@ -141,7 +141,7 @@ fn reissue(dir: &Path, name: &str, ca: &str, days: i32) {
         <rustls::pki_types::CertificateDer as rustls::pki_types::pem::PemObject>::from_pem_slice(
             &ca_pem,
         );
-    let ca_name = base::tls::x509::subject_name(&ca_der.unwrap()).unwrap();
+    let ca_name = orrery_tls::x509::subject_name(&ca_der.unwrap()).unwrap();
     issuer.distinguished_name.push(rcgen::DnType::CommonName, ca_name);
     let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     let month = Duration::from_hours(24 * 30);
@@ -215,8 +215,9 @@ async fn bundle_has_no_secret_and_needs_no_quorum() {
         )
     };
     assert!(write().status.success());
-    let contents =
-        || testkit::tool::run("tar", &["--extract", "--to-stdout", "--file", &file]).unwrap();
+    let contents = || {
+        orrery_testkit::tool::run("tar", &["--extract", "--to-stdout", "--file", &file]).unwrap()
+    };
     let text = contents();
     for part in ["The quorum is lost", "etcd_server_has_leader", "backup-key-file"] {
         assert!(text.contains(part), "{part}");

@@ -7,15 +7,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base::proto::etcdserverpb::{
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use orrery_proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, kv_client::KvClient,
 };
-use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::Channel;
 
 use collector::{Collector, SpanData};
-use testkit::{
+use orrery_testkit::{
     members::{Cluster, Setup},
     wait::{expect, until},
 };

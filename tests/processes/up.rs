@@ -21,12 +21,12 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use orrery_testkit::wait::{expect, until_blocking};
 use serde_json::Value;
 use tempfile::TempDir;
-use testkit::wait::{expect, until_blocking};
 
 fn command(dir: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(testkit::orrery());
+    let mut command = Command::new(orrery_testkit::orrery());
     // The user's environment must not leak into the members.
     command.env("ETCD_NAME", "somebody").env("HTTPS_PROXY", "http://127.0.0.1:1");
     command.current_dir(dir).stdin(Stdio::null()).args(arguments);

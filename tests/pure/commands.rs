@@ -1,7 +1,8 @@
 //! Proptest strategies for commands. Keys, leases and numbers come from small sets, so that
 //! commands collide.
 
-use base::proto::{
+use bytes::Bytes;
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::{
         CompactionRequest, Compare, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest,
@@ -10,7 +11,6 @@ use base::proto::{
         request_op::Request,
     },
 };
-use bytes::Bytes;
 use proptest::prelude::*;
 
 /// Keys that are prefixes of each other, and contain bytes that the index must escape.

@@ -9,13 +9,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use base::{
-    encryption::{DataKey, Keyring},
-    types::{LogId, Vote},
-};
 use bytes::Bytes;
 use futures::{FutureExt, executor::LocalPool, task::LocalSpawnExt};
-use raft_log::{Entry, EntryKind, Error, Fault, FaultyFs, Log, Options, State};
+use orrery_encryption::{DataKey, Keyring};
+use orrery_raft_log::{Entry, EntryKind, Error, Fault, FaultyFs, Log, Options, State};
+use orrery_types::{LogId, Vote};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use key_streams::KeyStreams;

@@ -1,28 +1,26 @@
 //! Property tests of state machine determinism over random logs.
 
-use base::{
-    proto::{
-        command::{
-            AccountSet, Bootstrap, ClusterVersionSet, Command, DowngradeSet, ForceNewCluster,
-            Labels, MemberAdd, MemberPublish, Timing, TimingSet, command::Operation,
-        },
-        etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, RangeRequest},
-        mvccpb::{Event, KeyValue, event::EventType},
-        region::{Account, Location, Recovery},
-    },
-    types::{KeyRange, LeaseId, LogId, Revision},
-};
 use bytes::Bytes;
 use orrery_model::KeySpace;
-use proptest::prelude::*;
-use state_machine::{ApplyResult, Entry, Payload, Rejection, StateMachine, View};
-use storage::{Rows, Scope, Storage, tables::Table};
-use store::mvcc::{
+use orrery_proto::{
+    command::{
+        AccountSet, Bootstrap, ClusterVersionSet, Command, DowngradeSet, ForceNewCluster, Labels,
+        MemberAdd, MemberPublish, Timing, TimingSet, command::Operation,
+    },
+    etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, RangeRequest},
+    mvccpb::{Event, KeyValue, event::EventType},
+    region::{Account, Location, Recovery},
+};
+use orrery_state_machine::{ApplyResult, Entry, Payload, Rejection, StateMachine, View};
+use orrery_storage::{Rows, Scope, Storage, tables::Table};
+use orrery_tables::mvcc::{
     self,
     compaction::{self, Compactor},
 };
+use orrery_testkit::directory::crash_copy;
+use orrery_types::{KeyRange, LeaseId, LogId, Revision};
+use proptest::prelude::*;
 use tempfile::TempDir;
-use testkit::directory::crash_copy;
 
 use super::commands;
 
@@ -129,7 +127,7 @@ fn log(max: usize) -> impl Strategy<Value = Vec<Entry>> {
 }
 
 fn memory() -> Storage {
-    Storage::open(storage::Location::Memory).unwrap()
+    Storage::open(orrery_storage::Location::Memory).unwrap()
 }
 
 fn apply(storage: &Storage, entries: &[Entry]) -> Vec<ApplyResult> {
@@ -422,7 +420,7 @@ proptest! {
         let crashed = crashed.min(log.len());
         let flushed = flushed.min(crashed);
         let (dir, image) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        let storage = Storage::open(storage::Location::Directory(dir.path())).unwrap();
+        let storage = Storage::open(orrery_storage::Location::Directory(dir.path())).unwrap();
         let mut replies = apply(&storage, &log[..flushed]);
         storage.flush().unwrap();
         replies.extend(apply(&storage, &log[flushed..crashed]));
@@ -430,7 +428,7 @@ proptest! {
         crash_copy(dir.path(), image.path());
         replies.extend(apply(&storage, &log[crashed..]));
 
-        let reopened = Storage::open(storage::Location::Directory(image.path())).unwrap();
+        let reopened = Storage::open(orrery_storage::Location::Directory(image.path())).unwrap();
         let position = view(&reopened).position().unwrap();
         prop_assert_eq!(reopened.durable(), position.applied);
         let from = position.applied.map_or(0, |id| id.index as usize);

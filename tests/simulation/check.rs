@@ -6,17 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{DeleteRangeRequest, TxnRequest, request_op::Request},
-        mvccpb::{Event, KeyValue, event::EventType},
-    },
-    types::KeyRange,
-};
 use bytes::Bytes;
-use node::Freshness;
-use state_machine::Reply;
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{DeleteRangeRequest, TxnRequest, request_op::Request},
+    mvccpb::{Event, KeyValue, event::EventType},
+};
+use orrery_requests::Freshness;
+use orrery_state_machine::Reply;
+use orrery_types::KeyRange;
 
 use orrery_model::KeySpace;
 

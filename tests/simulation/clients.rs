@@ -8,22 +8,20 @@ use std::{
     time::Duration,
 };
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
-            TxnRequest, WatchCreateRequest, WatchResponse,
-            compare::{CompareResult, CompareTarget, TargetUnion},
-            request_op,
-        },
-    },
-    types::LeaseId,
-};
 use bytes::Bytes;
-use node::Freshness;
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
+        TxnRequest, WatchCreateRequest, WatchResponse,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op,
+    },
+};
+use orrery_requests::Freshness;
+use orrery_state_machine::Rejection;
+use orrery_types::LeaseId;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use state_machine::Rejection;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -69,7 +67,8 @@ impl ClientContext {
         let result = timeout(CLIENT_TIMEOUT, self.endpoints[member].call(request)).await;
         let result = result.unwrap_or(Err(CallError::Lost));
         self.history.lock().cancelled += u64::from(matches!(result, Err(CallError::Cancelled)));
-        let is_redirected = matches!(result, Err(CallError::Error(node::Error::Redirected)));
+        let is_redirected =
+            matches!(result, Err(CallError::Error(orrery_requests::Error::Redirected)));
         self.history.lock().redirected += u64::from(is_redirected);
         result
     }
@@ -99,11 +98,15 @@ impl ClientContext {
         let reply = self.call(member, request).await;
         let completed = self.history.now();
         let result = reply.map(|reply| match reply {
-            Reply::Put(put) => (put.header.unwrap().revision, state_machine::Reply::Put(put)),
-            Reply::Delete(delete) => {
-                (delete.header.unwrap().revision, state_machine::Reply::DeleteRange(delete))
+            Reply::Put(put) => {
+                (put.header.unwrap().revision, orrery_state_machine::Reply::Put(put))
             }
-            Reply::Txn(txn) => (txn.header.unwrap().revision, state_machine::Reply::Txn(txn)),
+            Reply::Delete(delete) => {
+                (delete.header.unwrap().revision, orrery_state_machine::Reply::DeleteRange(delete))
+            }
+            Reply::Txn(txn) => {
+                (txn.header.unwrap().revision, orrery_state_machine::Reply::Txn(txn))
+            }
             other => panic!("unexpected reply to a write: {other:?}"),
         });
         self.history.trace(|| {
@@ -346,7 +349,7 @@ async fn run_lease(ctx: &ClientContext, id: i64, ttl: i64, rng: &mut StdRng) {
         }
         let not_found = |err: &CallError| {
             let rejection = Rejection::LeaseNotFound(LeaseId::from_wire(id).unwrap());
-            *err == CallError::Error(node::Error::Rejected(rejection))
+            *err == CallError::Error(orrery_requests::Error::Rejected(rejection))
         };
         if attached.as_ref().is_err_and(not_found) {
             return update_lease(history, id, |lease| lease.expired_at = Some(history.ms()));

@@ -2,8 +2,8 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use base::proto::command::command::Operation;
-use node::Role;
+use orrery_proto::command::command::Operation;
+use orrery_requests::Role;
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout},

@@ -1,6 +1,6 @@
 //! Coverage counters of a simulation run.
 
-use node::Freshness;
+use orrery_requests::Freshness;
 
 use super::history::{HistoryData, Outcome, Read};
 

@@ -7,25 +7,22 @@ use std::{
     time::Duration,
 };
 
-use base::{
-    proto::{
-        authpb::UserAddOptions,
-        etcdserverpb::{
-            AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-            CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
-            LeaseKeepAliveRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
-            TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
-            watch_request::RequestUnion,
-        },
-        read_mode::{ReadMode, ReadModeSet},
-        region::{Account, RegionsConfigureRequest, RegionsFailoverRequest},
-        throughput::{Budgets, BudgetsSet},
+use orrery_member::{Node, ServingMode};
+use orrery_proto::{
+    authpb::UserAddOptions,
+    etcdserverpb::{
+        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+        CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
+        LeaseKeepAliveRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
+        TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
     },
-    types::{LeaseId, MemberId, Revision},
+    read_mode::{ReadMode, ReadModeSet},
+    region::{Account, RegionsConfigureRequest, RegionsFailoverRequest},
+    throughput::{Budgets, BudgetsSet},
 };
-use member::{Node, ServingMode};
-use node::{Caller, Freshness, PresentedCredentials, RedirectScope, Redirector};
-use storage::{Snapshot, tables::Table};
+use orrery_requests::{Caller, Freshness, PresentedCredentials, RedirectScope, Redirector};
+use orrery_storage::{Snapshot, tables::Table};
+use orrery_types::{LeaseId, MemberId, Revision};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -108,7 +105,7 @@ pub(crate) enum CallError {
     Lost,
     /// The call was dropped. The outcome is unknown.
     Cancelled,
-    Error(node::Error),
+    Error(orrery_requests::Error),
 }
 
 impl CallError {
@@ -119,10 +116,10 @@ impl CallError {
             CallError::Lost | CallError::Cancelled => false,
             CallError::Error(error) => matches!(
                 error,
-                node::Error::Rejected(_)
-                    | node::Error::Redirected
-                    | node::Error::TooManyRequests
-                    | node::Error::RequestTooLarge
+                orrery_requests::Error::Rejected(_)
+                    | orrery_requests::Error::Redirected
+                    | orrery_requests::Error::TooManyRequests
+                    | orrery_requests::Error::RequestTooLarge
             ),
         }
     }
@@ -229,7 +226,7 @@ pub(crate) async fn serve(node: Node, mut requests: Requests) {
 /// Drops `call` at its n-th pending poll. These are the only points where a future can be dropped.
 async fn cancel_after(
     mut polls: u32,
-    call: impl Future<Output = Result<Reply, node::Error>>,
+    call: impl Future<Output = Result<Reply, orrery_requests::Error>>,
 ) -> Result<Reply, CallError> {
     let mut call = Box::pin(call);
     poll_fn(|cx| {
@@ -244,7 +241,7 @@ async fn handle(
     node: &Node,
     request: Request,
     closed: CancellationToken,
-) -> Result<Reply, node::Error> {
+) -> Result<Reply, orrery_requests::Error> {
     let (caller, creds) = &client(node).await?;
     charge(node, creds, &request).await?;
     Ok(match request {
@@ -306,7 +303,7 @@ async fn handle(
 }
 
 /// Returns the identity of a client: anonymous, or root once authentication is enabled.
-async fn client(node: &Node) -> Result<(Caller, PresentedCredentials), node::Error> {
+async fn client(node: &Node) -> Result<(Caller, PresentedCredentials), orrery_requests::Error> {
     if !node.auth.is_enabled()? {
         return Ok(Default::default());
     }
@@ -314,7 +311,7 @@ async fn client(node: &Node) -> Result<(Caller, PresentedCredentials), node::Err
     Ok((node.auth.caller(&creds).await?, creds))
 }
 
-async fn enable_auth(node: &Node) -> Result<Reply, node::Error> {
+async fn enable_auth(node: &Node) -> Result<Reply, orrery_requests::Error> {
     let (proposer, caller) = (&node.proposer, &Caller::default());
     let options = Some(UserAddOptions { no_password: true });
     let add = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
@@ -329,7 +326,7 @@ async fn keep_alive(
     node: &Node,
     creds: &PresentedCredentials,
     id: LeaseId,
-) -> Result<Reply, node::Error> {
+) -> Result<Reply, orrery_requests::Error> {
     node.admission.check_renewal(creds, &LeaseKeepAliveRequest { id: id.get() }).await?;
     Ok(Reply::KeepAlive(node.leases.keep_alive(id).await?))
 }
@@ -339,7 +336,7 @@ async fn charge(
     node: &Node,
     creds: &PresentedCredentials,
     request: &Request,
-) -> Result<(), node::Error> {
+) -> Result<(), orrery_requests::Error> {
     drop(match request {
         Request::Put(put) => node.admission.admit(creds, put).await?.charge,
         Request::Delete(delete) => node.admission.admit(creds, delete).await?.charge,
@@ -350,7 +347,7 @@ async fn charge(
     Ok(())
 }
 
-async fn summarize(node: &Node, revision: i64) -> Result<Summary, node::Error> {
+async fn summarize(node: &Node, revision: i64) -> Result<Summary, orrery_requests::Error> {
     let view = node.reader.view(Freshness::Any).await?;
     let current = view.keys().revision().get();
     let (mut hash, mut dangling_versions) = (None, 0);
@@ -366,7 +363,7 @@ async fn summarize(node: &Node, revision: i64) -> Result<Summary, node::Error> {
 }
 
 /// Counts the index rows in excess of the revisions. A compaction removes the former first.
-fn dangling(snapshot: &Snapshot) -> Result<usize, storage::Error> {
+fn dangling(snapshot: &Snapshot) -> Result<usize, orrery_storage::Error> {
     let count = |table| {
         let (mut cursor, mut rows) = (snapshot.uncached_cursor(table), 0_usize);
         cursor.seek(&[])?;
@@ -374,7 +371,7 @@ fn dangling(snapshot: &Snapshot) -> Result<usize, storage::Error> {
             rows += 1;
             cursor.step()?;
         }
-        Ok::<_, storage::Error>(rows)
+        Ok::<_, orrery_storage::Error>(rows)
     };
     Ok(count(Table::Versions)?.saturating_sub(count(Table::Revisions)?))
 }

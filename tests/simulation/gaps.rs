@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use base::proto::{command::command::Operation, etcdserverpb::RangeRequest};
 use futures::future::{join, join_all};
-use node::Freshness;
+use orrery_proto::{command::command::Operation, etcdserverpb::RangeRequest};
+use orrery_requests::Freshness;
 use tokio::time::sleep;
 
 use super::{

@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use base::proto::{
+use futures::{FutureExt, future::join_all};
+use orrery_proto::{
     etcdserverpb::{DeleteRangeRequest, RangeRequest},
     health::Condition,
 };
-use futures::{FutureExt, future::join_all};
-use node::{Freshness, Service};
+use orrery_requests::{Freshness, Service};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
@@ -57,7 +57,9 @@ impl Client {
             let left = deadline - Instant::now();
             let call = endpoint.call(Request::Redirectable(Some(left), Box::new(request.clone())));
             match timeout_at(deadline, call).await {
-                Ok(Err(CallError::Error(node::Error::Redirected | node::Error::NotProposed))) => {
+                Ok(Err(CallError::Error(
+                    orrery_requests::Error::Redirected | orrery_requests::Error::NotProposed,
+                ))) => {
                     sleep(Duration::from_millis(25)).await;
                 }
                 result => return matches!(result, Ok(Ok(_))),
@@ -323,7 +325,7 @@ fn held_write_fails_once_the_member_stops() {
     }
     world.machine(member).stop();
     let error = call.now_or_never().and_then(Result::err);
-    assert_eq!(error, Some(CallError::Error(node::Error::Stopped)));
+    assert_eq!(error, Some(CallError::Error(orrery_requests::Error::Stopped)));
 }
 
 /// 100 short delays would take about 7 s.

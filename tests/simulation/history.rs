@@ -8,13 +8,13 @@ use std::{
     },
 };
 
-use base::proto::{
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::{RangeRequest, RangeResponse},
     mvccpb::{Event, event::EventType},
 };
-use node::Freshness;
-use state_machine::Reply;
+use orrery_requests::Freshness;
+use orrery_state_machine::Reply;
 
 /// A point in a run: a global sequence number and the simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

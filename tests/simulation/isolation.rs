@@ -1,10 +1,8 @@
 //! A partitioned member serves only the reads that their consistency level allows.
 
-use base::{
-    proto::{command::command::Operation, etcdserverpb::RangeRequest},
-    types::Revision,
-};
-use node::{Error, Freshness};
+use orrery_proto::{command::command::Operation, etcdserverpb::RangeRequest};
+use orrery_requests::{Error, Freshness};
+use orrery_types::Revision;
 
 use super::{
     clients::put,

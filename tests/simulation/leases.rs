@@ -6,15 +6,13 @@ use std::{
     time::Duration,
 };
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest},
-        health::Condition,
-    },
-    types::LeaseId,
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest},
+    health::Condition,
 };
-use node::Freshness;
+use orrery_requests::Freshness;
+use orrery_types::LeaseId;
 use tokio::time::sleep;
 
 use super::{

@@ -1,6 +1,6 @@
 //! Checker for bounded-staleness and session reads.
 
-use node::{Freshness, StalenessBound};
+use orrery_requests::{Freshness, StalenessBound};
 
 use super::history::{HistoryData, Outcome, Read, Timestamp};
 

@@ -14,25 +14,23 @@ use std::{
     time::Duration,
 };
 
-use base::{
-    proto::{
-        command::ForceNewCluster, etcdserverpb::Member, read_mode::ReadMode, region::Recovery,
-    },
-    types::{ClusterId, Format, Identity, MemberId, Timing},
-};
-use member::{
+use orrery_member::{
     AdvertisedUrls, CorruptionConfig, ExitReason, Options, RunningNode, StatusHandle, TimingPolicy,
 };
-use node::{HealthState, Labels, Role};
-use raft::Formats;
-use raft_log::{Fault, FaultyFs, FileSystem};
+use orrery_proto::{
+    Format, command::ForceNewCluster, etcdserverpb::Member, read_mode::ReadMode, region::Recovery,
+};
+use orrery_raft::Formats;
+use orrery_raft_log::{Fault, FaultyFs, FileSystem};
+use orrery_requests::{HealthState, Labels, Role};
+use orrery_settings::Settings;
+use orrery_types::{ClusterId, Identity, MemberId, Timing};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use settings::Settings;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio_util::sync::CancellationToken;
 
-use testkit::directory::crash_copy;
+use orrery_testkit::directory::crash_copy;
 
 pub(crate) use self::disk_delay::Disks;
 use super::{
@@ -236,10 +234,10 @@ impl Machine {
             ..Member::default()
         });
         let files: Arc<dyn FileSystem> = match self.bug {
-            Bug::NoSync => Arc::new(raft_log::NoSyncFs(self.files.clone())),
+            Bug::NoSync => Arc::new(orrery_raft_log::NoSyncFs(self.files.clone())),
             _ => Arc::new(self.files.clone()),
         };
-        let network: Arc<dyn base::network::Network> = match self.bug {
+        let network: Arc<dyn orrery_net::Network> = match self.bug {
             Bug::Forged(forgery) => Arc::new(ForgingNetwork(nic, forgery)),
             _ => Arc::new(nic),
         };
@@ -270,7 +268,10 @@ impl Machine {
             request_timeout: REQUEST_TIMEOUT - ELECTION * 2,
             disk_paths: Vec::new(),
             corruption: CorruptionConfig::default(),
-            credentials: node::auth::Options { by_certificate: true, ..Default::default() },
+            credentials: orrery_requests::auth::Options {
+                by_certificate: true,
+                ..Default::default()
+            },
             admin: self.admin_options(),
             log: log_options(),
             files,
@@ -439,14 +440,14 @@ impl Drop for Machine {
     }
 }
 
-pub(crate) fn log_options() -> raft_log::Options {
+pub(crate) fn log_options() -> orrery_raft_log::Options {
     // Small, to exercise segment rotation and reads from disk.
-    let options = raft_log::Options::new("/log", 16 << 10, 4 << 10);
-    raft_log::Options { marker_dir: Some("/".into()), ..options }
+    let options = orrery_raft_log::Options::new("/log", 16 << 10, 4 << 10);
+    orrery_raft_log::Options { marker_dir: Some("/".into()), ..options }
 }
 
 /// Periodically requires the newest format on the leader, as a client using a new feature would.
-async fn require_format_loop(node: member::Node, newest: Format) {
+async fn require_format_loop(node: orrery_member::Node, newest: Format) {
     loop {
         tokio::time::sleep(Duration::from_secs(4)).await;
         if *node.status.leader().borrow() == Some(node.identity.member) {

@@ -6,15 +6,11 @@ use std::{
     sync::Arc,
 };
 
-use base::{
-    network::{Address, Listener, Network, Stream},
-    proto::peer,
-    types::LogId,
-};
 use bytes::{Bytes, BytesMut};
 use futures::{executor::block_on, future::BoxFuture};
-use prost::Message as _;
-use raft::{
+use orrery_net::{Address, Listener, Network, Stream};
+use orrery_proto::peer;
+use orrery_raft::{
     PAYLOAD_BYTES_MAX,
     frame::{self, Decoder, Frame},
     message::{
@@ -22,7 +18,9 @@ use raft::{
     },
     transport::Lane,
 };
-use raft_log::{FaultyFs, Log};
+use orrery_raft_log::{FaultyFs, Log};
+use orrery_types::LogId;
+use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidirectional, duplex};
 
 use super::{machine::log_options, network::Nic};

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use base::network::{Address, Listener, Network, Stream};
 use futures::future::BoxFuture;
+use orrery_net::{Address, Listener, Network, Stream};
 use tokio::{
     io::{DuplexStream, copy_bidirectional, duplex},
     sync::{mpsc, oneshot},

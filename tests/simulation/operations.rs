@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::PutRequest,
-        region::{Location, RegionsConfigureRequest},
-    },
-    types::Format,
+use orrery_member::AdvertisedUrls;
+use orrery_proto::{
+    Format,
+    command::command::Operation,
+    etcdserverpb::PutRequest,
+    region::{Location, RegionsConfigureRequest},
 };
-use member::AdvertisedUrls;
-use state_machine::Rejection;
+use orrery_state_machine::Rejection;
 use tokio::time::sleep;
 
 use super::{

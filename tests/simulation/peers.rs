@@ -5,17 +5,14 @@ use std::{
     time::Duration,
 };
 
-use base::{
-    proto::etcdserverpb::Member,
-    types::{ClusterId, MemberId},
-};
 use bytes::Bytes;
 use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, ready},
     stream::BoxStream,
 };
-use raft::{
+use orrery_proto::etcdserverpb::Member;
+use orrery_raft::{
     PAYLOAD_BYTES_MAX,
     message::{AppendReply, AppendRequest, RemoteError, Reply, Request, SnapshotReply},
     transport::{
@@ -23,6 +20,7 @@ use raft::{
         Refusal,
     },
 };
+use orrery_types::{ClusterId, MemberId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::network::SimNetwork;
@@ -109,7 +107,7 @@ async fn observe_partition(record: impl Fn(&str)) {
     let (sender, mut replies) = peers.append_stream(two).await.unwrap();
     let append =
         |vote| AppendRequest { vote, prev: None, entries: vec![], commit: None, traces: vec![] };
-    let vote = base::types::Vote { term: 1, node: 1, committed: true };
+    let vote = orrery_types::Vote { term: 1, node: 1, committed: true };
     sender.send(append(vote)).await.unwrap();
     assert_eq!(replies.next().await, Some(Ok(AppendReply::Accepted(None))));
 

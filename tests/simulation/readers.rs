@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use base::{proto::etcdserverpb::RangeRequest, types::Revision};
-use node::{Freshness, StalenessBound};
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_requests::{Freshness, StalenessBound};
+use orrery_types::Revision;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::sleep;
 

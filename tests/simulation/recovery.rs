@@ -1,12 +1,12 @@
 //! Forced recovery: two of three members are lost, the survivor recovers alone despite power
 //! failures, and the other two then return.
 
-use base::proto::{
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::{PutRequest, RangeRequest},
     region::Recovery,
 };
-use node::{Error, Freshness, RecoveryError};
+use orrery_requests::{Error, Freshness, RecoveryError};
 
 use super::{
     clients::put,

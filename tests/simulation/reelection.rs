@@ -1,6 +1,6 @@
 //! Elections that a leader holds when a losing candidate deposes it, or to raise its term.
 
-use base::proto::health::Condition;
+use orrery_proto::health::Condition;
 
 use super::{
     history::History,

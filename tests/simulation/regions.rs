@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use base::proto::{
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::RangeRequest,
     read_mode::ReadMode,
     region::{Location, RegionsConfigureRequest},
 };
-use node::Freshness;
+use orrery_requests::Freshness;
 use tokio::time::sleep;
 
 use super::{

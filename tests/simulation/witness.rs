@@ -3,9 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use base::proto::{command::command::Operation, etcdserverpb::RangeRequest};
-use node::Freshness;
-use raft_log::Log;
+use orrery_proto::{command::command::Operation, etcdserverpb::RangeRequest};
+use orrery_raft_log::Log;
+use orrery_requests::Freshness;
 
 use super::{
     clients::{ClientContext, put},

@@ -16,9 +16,10 @@ use std::{
     time::Duration,
 };
 
-use base::types::{Format, MemberId, Timing};
-use node::Role;
-use raft_log::FaultyFs;
+use orrery_proto::Format;
+use orrery_raft_log::FaultyFs;
+use orrery_requests::Role;
+use orrery_types::{MemberId, Timing};
 use rand::{
     RngExt, SeedableRng,
     rngs::StdRng,

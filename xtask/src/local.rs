@@ -51,7 +51,7 @@ pub(crate) const TASKS: &[Task] = &[
 
 /// The crates that requests spend their time in, without their prefix `orrery-`. The generic and
 /// `#[inline]` functions of other crates are optimized with them.
-const REQUEST_PATH: &str = "raft-log storage store state-machine watch-hub raft node api";
+const REQUEST_PATH: &str = "raft-log storage tables state-machine watch-hub raft requests api";
 
 /// The client and peer ports of `make cluster`, modelled on etcd's Procfile.
 const PORTS: [(u16, u16); 3] = [(2379, 2380), (22379, 22380), (32379, 32380)];

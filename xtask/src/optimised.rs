@@ -76,7 +76,7 @@ impl Settings {
         sh.set_var("ROCKSDB_LIB_DIR", &rocksdb.dir);
         thread::scope(|scope| {
             let rocksdb = scope.spawn(|| rocksdb.run());
-            cmd!(sh, "cargo build {cargo_flags...} -p orrery-cli -p orrery-tools").run()?;
+            cmd!(sh, "cargo build {cargo_flags...} -p orrery-commands").run()?;
             rocksdb.join().expect("building RocksDB does not panic")
         })
     }

@@ -56,7 +56,7 @@ pub(crate) fn configure_checkout(sh: &Shell) -> anyhow::Result<()> {
 fn prebuilt(sh: &Shell) -> anyhow::Result<PathBuf> {
     // Also if an earlier run has downloaded it.
     conda::ensure_allowed(sh)?;
-    // The bindings and src/encrypted_fs are compiled against the crate's headers.
+    // The bindings and src/encrypted-fs are compiled against the crate's headers.
     let lock = sh.read_file("Cargo.lock")?;
     let version = bundled_version(&lock).context("Cargo.lock has no librocksdb-sys")?;
     let names = ["librocksdb.a", "libstdc++.a"];

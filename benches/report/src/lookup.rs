@@ -2,7 +2,7 @@
 //!
 //! Every lookup panics if its text is missing, so that a renamed row cannot go unnoticed.
 
-use testkit::results::{self, Block, Table};
+use orrery_testkit::results::{self, Block, Table};
 
 use crate::{Measurement, results_file};
 

@@ -1,5 +1,5 @@
 //! The renderer of all benchmarks. They print their tables as JSON lines, which
-//! [`testkit::results`] defines; this program shows and saves those, and generates the tables and
+//! [`orrery_testkit::results`] defines; this program shows and saves those, and generates the tables and
 //! plots of the manual from the saved ones.
 
 #![expect(clippy::print_stdout, reason = "prints result tables")]
@@ -18,7 +18,7 @@ use std::{
 
 use anyhow::ensure;
 use clap::Parser;
-use testkit::results::{self, Block, Record};
+use orrery_testkit::results::{self, Block, Record};
 
 // It only selects features, which cargo would report as unused.
 #[cfg(test)]

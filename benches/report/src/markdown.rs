@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, fmt::Write as _};
 
 use anyhow::Context;
-use testkit::results::{Block, Record, Table};
+use orrery_testkit::results::{Block, Record, Table};
 
 use crate::Measurement;
 

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use anyhow::{Context, ensure};
 use orrery_jepsen::matrix;
-use testkit::results::{Block, Table};
+use orrery_testkit::results::{Block, Table};
 
 use crate::{
     in_checkout,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context;
-use testkit::{
+use orrery_testkit::{
     machine,
     results::{self, Block, MISSED, Table},
     tool,

@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 
 use crate::{connection::Connection, load, testbed::Run};
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
     RangeStreamResponse, RequestOp, TxnRequest, TxnResponse,
     compare::{CompareTarget, TargetUnion},

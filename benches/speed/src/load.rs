@@ -11,7 +11,7 @@ use futures::{Stream, StreamExt, TryStreamExt, future::try_join_all, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use testkit::statistics::quantile;
+use orrery_testkit::statistics::quantile;
 
 /// In-flight limit of the open loop. etcd rejects requests once 5,000 are unapplied.
 const MAX_IN_FLIGHT: usize = 4096;

@@ -21,8 +21,8 @@ use tokio::time::timeout;
 
 use crate::rows::{Length, SCENARIOS, Scenario};
 use measurement::Series;
+use orrery_testkit::{machine, results::Table};
 use testbed::{Cores, Env, Size};
-use testkit::{machine, results::Table};
 
 /// The libc allocator takes 20% of the generator's CPU time, which members lose on shared cores.
 #[global_allocator]

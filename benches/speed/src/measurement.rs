@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use testkit::statistics::median;
+use orrery_testkit::statistics::median;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Unit {

@@ -4,7 +4,7 @@ use crate::{
     measurement::{Series, Target, try_median},
     rows::Scenario,
 };
-use testkit::{
+use orrery_testkit::{
     results::{Table, verdict},
     statistics::quantile,
 };

@@ -17,7 +17,7 @@ use clap::{
 use futures::future::LocalBoxFuture;
 
 use crate::{measurement::Metric, testbed::Env};
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 /// Metrics from one run on one server.
 type Metrics = anyhow::Result<Vec<Metric>>;

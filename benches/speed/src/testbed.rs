@@ -15,7 +15,7 @@ use crate::{
     measurement::{Metric, Unit},
     usage::{self, DiskStats},
 };
-use testkit::{
+use orrery_testkit::{
     machine,
     members::{Cluster, Setup},
 };

@@ -8,7 +8,7 @@
 mod encoder;
 
 mod server {
-    use api::http::authority;
+    use orrery_api::http::authority;
 
     /// Runs the filter over `input` in chunks of `size` bytes.
     pub(super) fn filtered(input: &[u8], size: usize) -> Vec<u8> {

@@ -10,8 +10,8 @@ use prost::Message;
 
 use super::Script;
 use crate::memory;
-use backup::{BackupStore, BackupTimeline, Error, History, RestoreTarget, encryption::Keys};
-use base::proto::care::{BackupCheckpoint, BackupChunk, BackupEntry, Mark};
+use orrery_backup::{BackupStore, BackupTimeline, Error, History, RestoreTarget, encryption::Keys};
+use orrery_proto::care::{BackupCheckpoint, BackupChunk, BackupEntry, Mark};
 
 /// Script opcodes.
 const CHECKPOINT: u8 = 0;

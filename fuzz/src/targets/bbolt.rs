@@ -10,7 +10,7 @@ use std::{
 
 use super::Script;
 use crate::memory;
-use etcd_format::bbolt::{Database, Error, Writer};
+use orrery_etcd_format::bbolt::{Database, Error, Writer};
 
 const PAGE_BYTES: usize = 4096;
 /// The bytes of a meta page that its checksum covers; the checksum follows them.

@@ -10,7 +10,7 @@ use rustls::pki_types::{
     SignatureVerificationAlgorithm, UnixTime, alg_id,
 };
 
-use base::tls::{
+use orrery_tls::{
     NameSource,
     chain::{Certificate, Crl, Purpose, TrustStore},
     der, x509,

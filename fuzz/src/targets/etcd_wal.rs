@@ -6,7 +6,7 @@
 mod server {
     use std::path::Path;
 
-    use etcd_format::wal;
+    use orrery_etcd_format::wal;
 
     /// Returns the entry indexes and the commit index.
     pub(super) fn read(dir: &Path, after: u64) -> Option<(Vec<u64>, u64)> {
@@ -21,7 +21,7 @@ use prost::Message;
 
 use super::Script;
 use crate::memory;
-use base::proto::etcddisk::{Entry, HardState, Record, Snapshot};
+use orrery_proto::etcddisk::{Entry, HardState, Record, Snapshot};
 
 /// Script opcodes. 1 to 5 write a record of that type.
 const METADATA: u8 = 1;

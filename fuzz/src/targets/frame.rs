@@ -14,16 +14,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
 use super::{Script, request::assert_round_trip};
 use crate::memory;
-use base::{
-    network::Stream,
-    proto::peer,
-    types::{ClusterId, MemberId},
-};
-use raft::{
+use orrery_net::Stream;
+use orrery_proto::peer;
+use orrery_raft::{
     frame::{self, Decoder, Frame, HEADER_BYTES},
     message::{Message, Reply, Request},
     transport::handshake::{self, Hello, HelloReply, Lane, MAGIC, Preface, Refusal},
 };
+use orrery_types::{ClusterId, MemberId};
 
 /// Values of the first byte of an input.
 pub(crate) mod side {

@@ -4,8 +4,8 @@
 //! must yield the same requests however it is chunked.
 
 mod server {
+    use orrery_web::gateway::json;
     use prost_reflect::MessageDescriptor;
-    use web::gateway::json;
 
     pub(super) fn read(kind: &MessageDescriptor, body: &[u8]) -> Option<Vec<u8>> {
         json::read(kind, body).ok()
@@ -35,7 +35,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 use self::server::{read, stream, write};
 use crate::memory;
-use base::proto::CLIENT_API;
+use orrery_proto::CLIENT_API;
 
 /// Request type of each method.
 static REQUEST_TYPES: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {

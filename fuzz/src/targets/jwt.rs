@@ -14,7 +14,7 @@ use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
 
-use node::auth::{Jwt, JwtFiles as Files};
+use orrery_requests::auth::{Jwt, JwtFiles as Files};
 
 const USER: &str = "user";
 const AUTH_REVISION: u64 = 7;

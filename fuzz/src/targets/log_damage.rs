@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures::{FutureExt, executor::LocalPool, task::LocalSpawnExt};
 
 use super::{Script, log_files::options};
-use base::types::{LogId, Vote};
-use raft_log::{Entry, EntryKind, FaultyFs, FileSystem, Log, State, segment};
+use orrery_raft_log::{Entry, EntryKind, FaultyFs, FileSystem, Log, State, segment};
+use orrery_types::{LogId, Vote};
 
 /// Opcodes of write steps. Unknown opcodes append.
 pub(crate) mod write {
@@ -87,7 +87,12 @@ pub fn run(input: &[u8]) {
 }
 
 /// Checks that the recovered log accepts an append and reopens.
-fn check_append(files: &FaultyFs, log: Log, writer: raft_log::Writer, mut entries: Vec<Entry>) {
+fn check_append(
+    files: &FaultyFs,
+    log: Log,
+    writer: orrery_raft_log::Writer,
+    mut entries: Vec<Entry>,
+) {
     let index = log.state().last.map_or(0, |last| last.index + 1);
     let id = LogId { term: u64::MAX, node: 1, index };
     entries.push(Entry { id, kind: EntryKind::Blank, payload: Bytes::new() });

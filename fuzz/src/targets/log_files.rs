@@ -11,12 +11,12 @@ use futures::executor::block_on;
 
 use super::Script;
 use crate::memory;
-use base::types::LogId;
-use raft_log::{
+use orrery_raft_log::{
     Entry, EntryKind, FaultyFs, Log, Options, State, Writer,
     record::{self, RECORD_HEADER_BYTES, Record},
     segment::{self, HEADER_BYTES, Header},
 };
+use orrery_types::LogId;
 
 /// Flags in the first input byte.
 pub(crate) mod flags {

@@ -29,7 +29,7 @@ use tower::{Layer, ServiceExt, service_fn};
 
 use super::Script;
 use crate::memory;
-use api::grpc::{
+use orrery_api::grpc::{
     Metrics, MetricsLevel,
     interceptor::{self, FastPath, Interceptor},
     method,
@@ -37,42 +37,37 @@ use api::grpc::{
     require_leader::LeaderMonitor,
     validate,
 };
-use base::{
-    proto::{
-        audit::{AuditSet, BlameRequest},
-        capacity::SetCapacityRequest,
-        care::{
-            CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest,
-        },
-        command::{Command, command::Operation},
-        connect::{
-            ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
-            ClustersSwitchRequest,
-        },
-        diagnosis::DiagnoseRequest,
-        encryption::RotateKeysRequest,
-        etcdserverpb::{
-            self, AlarmRequest, DefragmentRequest, DowngradeRequest, HashKvRequest, HashRequest,
-            LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberAddRequest,
-            MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
-            MoveLeaderRequest, RangeRequest, RequestOp, SnapshotRequest, StatusRequest, TxnRequest,
-            WatchRequest, request_op,
-        },
-        read_mode::ReadModeSet,
-        region::{
-            RegionsConfigureRequest, RegionsFailoverRequest, RegionsForceRecoverRequest,
-            RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
-            RegionsShowRequest,
-        },
-        throughput::{BudgetsSet, ThroughputShowRequest},
-        v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
-        v3lockpb::{LockRequest, UnlockRequest},
+use orrery_concurrency::watch;
+use orrery_member::ServingMode;
+use orrery_proto::{
+    audit::{AuditSet, BlameRequest},
+    capacity::SetCapacityRequest,
+    care::{CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest},
+    command::{Command, command::Operation},
+    connect::{
+        ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest, ClustersSwitchRequest,
     },
-    sync::watch,
-    types::MemberId,
+    diagnosis::DiagnoseRequest,
+    encryption::RotateKeysRequest,
+    etcdserverpb::{
+        self, AlarmRequest, DefragmentRequest, DowngradeRequest, HashKvRequest, HashRequest,
+        LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberAddRequest,
+        MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+        MoveLeaderRequest, RangeRequest, RequestOp, SnapshotRequest, StatusRequest, TxnRequest,
+        WatchRequest, request_op,
+    },
+    read_mode::ReadModeSet,
+    region::{
+        RegionsConfigureRequest, RegionsFailoverRequest, RegionsForceRecoverRequest,
+        RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
+        RegionsShowRequest,
+    },
+    throughput::{BudgetsSet, ThroughputShowRequest},
+    v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
+    v3lockpb::{LockRequest, UnlockRequest},
 };
-use member::ServingMode;
-use settings::Settings;
+use orrery_settings::Settings;
+use orrery_types::MemberId;
 
 /// Flag in the second input byte: the rest is one unframed message, not a raw body.
 pub(crate) const ONE_MESSAGE: u8 = 0x80;

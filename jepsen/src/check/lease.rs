@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use base::proto::mvccpb::event::EventType;
+use orrery_proto::mvccpb::event::EventType;
 
 use super::{CheckResult, Verdict, replay::revision_log::EventLog};
 use crate::history::{History, Nanos, Outcome, Request, RpcReply};

@@ -12,7 +12,8 @@ pub(super) mod revision_log;
 
 use std::collections::BTreeMap;
 
-use base::proto::{
+use orrery_model::KeySpace;
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::{
         RangeRequest, RangeResponse, ResponseHeader, TxnResponse,
@@ -20,8 +21,7 @@ use base::proto::{
         response_op::Response,
     },
 };
-use orrery_model::KeySpace;
-use state_machine::Reply;
+use orrery_state_machine::Reply;
 
 use super::{CheckResult, Verdict};
 use crate::{
@@ -234,7 +234,7 @@ fn check_equal(call: &Call, resp: &RpcReply, expected: &RpcReply) -> Result<(), 
 }
 
 /// Clears the headers nested in a txn. The conformance tests cover them.
-fn clear_headers(operation: &mut base::proto::etcdserverpb::ResponseOp) {
+fn clear_headers(operation: &mut orrery_proto::etcdserverpb::ResponseOp) {
     match &mut operation.response {
         Some(Response::ResponseRange(response)) => response.header = None,
         Some(Response::ResponsePut(response)) => response.header = None,
@@ -249,7 +249,7 @@ fn clear_headers(operation: &mut base::proto::etcdserverpb::ResponseOp) {
 
 #[cfg(test)]
 mod tests {
-    use base::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
+    use orrery_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 
     use super::*;
 

@@ -4,14 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use base::{
-    proto::{
-        etcdserverpb::{WatchCreateRequest, WatchResponse, watch_create_request::FilterType},
-        mvccpb::{Event, KeyValue, event::EventType},
-    },
-    types::KeyRange,
-};
 use bytes::Bytes;
+use orrery_proto::{
+    etcdserverpb::{WatchCreateRequest, WatchResponse, watch_create_request::FilterType},
+    mvccpb::{Event, KeyValue, event::EventType},
+};
+use orrery_types::KeyRange;
 
 use super::{CheckResult, Verdict, replay::revision_log::EventLog};
 use crate::history::{History, Watch};

@@ -1,6 +1,6 @@
 //! Enums over all request and response types used by the workloads.
 
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,

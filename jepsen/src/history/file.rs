@@ -67,7 +67,7 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use base::proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest, WatchResponse};
+    use orrery_proto::etcdserverpb::{PutRequest, PutResponse, WatchCreateRequest, WatchResponse};
     use serde_json::json;
 
     use super::*;

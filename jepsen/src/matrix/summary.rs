@@ -5,8 +5,8 @@ mod tables;
 
 use std::{collections::BTreeSet, path::Path};
 
+use orrery_testkit::results::{self, Record};
 use serde::{Deserialize, Serialize};
-use testkit::results::{self, Record};
 
 use crate::{
     check::{CheckResult, Verdict},
@@ -148,7 +148,7 @@ impl Cell {
 
     /// Stores the cell in `file`, in place of an earlier run.
     pub fn write(&self, file: &Path) -> anyhow::Result<()> {
-        let machine = testkit::machine::description();
+        let machine = orrery_testkit::machine::description();
         let commit = self.commit.clone();
         results::save(file, &Record { scenario: self.name(), commit, machine, result: self })
     }

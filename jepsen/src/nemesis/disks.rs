@@ -178,7 +178,7 @@ impl Injector {
         fs::remove_dir_all(&dir)?;
         fs::rename(&backup, &dir)?;
         // The member has synced the originals, not the copies, which a power loss would empty.
-        testkit::tool::run("sync", &["--file-system", &dir.display().to_string()])?;
+        orrery_testkit::tool::run("sync", &["--file-system", &dir.display().to_string()])?;
         self.restart(&[i]).await?;
         Ok(Some("the member refused to start".to_owned()))
     }
@@ -199,6 +199,6 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
     let _ = fs::remove_dir_all(to);
-    testkit::tool::run("cp", &["-a", &from.display().to_string(), &to.display().to_string()])
+    orrery_testkit::tool::run("cp", &["-a", &from.display().to_string(), &to.display().to_string()])
         .map(drop)
 }

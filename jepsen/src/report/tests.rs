@@ -57,7 +57,7 @@ fn hostile() -> History {
         member: 0,
         began: 0,
         ended: u64::MAX,
-        request: base::proto::etcdserverpb::PutRequest::default().into(),
+        request: orrery_proto::etcdserverpb::PutRequest::default().into(),
         outcome: Outcome::Fail(failure),
     };
     let kinds = [Kind::Ok, Kind::Fail, Kind::Info];

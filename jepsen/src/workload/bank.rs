@@ -1,6 +1,6 @@
 //! Bank workload: atomic transfers between accounts, which conserve the total.
 
-use base::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use orrery_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use rand::RngExt;
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! Counter workload: adds implemented as a read followed by compare-and-swap.
 
-use base::proto::etcdserverpb::RangeResponse;
+use orrery_proto::etcdserverpb::RangeResponse;
 use rand::RngExt;
 use serde_json::json;
 

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use base::proto::v3electionpb::{
+use bytes::Bytes;
+use orrery_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use bytes::Bytes;
 use rand::RngExt;
 use serde_json::json;
 use tokio::time::sleep;

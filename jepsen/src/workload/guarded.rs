@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
         compare::{CompareResult, CompareTarget, TargetUnion},

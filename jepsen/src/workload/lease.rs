@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     PutRequest, PutResponse,
 };

@@ -3,7 +3,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
 };
 use rand::RngExt;

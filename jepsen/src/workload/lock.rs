@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use base::proto::{
+use bytes::Bytes;
+use orrery_proto::{
     etcdserverpb::{PutResponse, RangeResponse},
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
-use bytes::Bytes;
 use rand::RngExt;
 use serde_json::json;
 use tokio::time::sleep;

@@ -1,7 +1,7 @@
 //! Mixed workload of all KV operations, weighted like etcd's robustness tests. Verified by the
 //! replay checker.
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,

@@ -1,6 +1,6 @@
 //! Register workload, modelled on Jepsen's etcd test.
 
-use base::proto::etcdserverpb::{PutResponse, RangeResponse};
+use orrery_proto::etcdserverpb::{PutResponse, RangeResponse};
 use rand::RngExt;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! Serializable read workload: writes increasing values, with each client pinned to one member.
 
-use base::proto::etcdserverpb::{PutResponse, RangeRequest, RangeResponse};
+use orrery_proto::etcdserverpb::{PutResponse, RangeRequest, RangeResponse};
 use rand::RngExt;
 use serde_json::json;
 

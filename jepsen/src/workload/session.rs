@@ -5,7 +5,7 @@
 //! write the client becomes a new process with new keys, so a late write never overwrites a higher
 //! value.
 
-use base::proto::etcdserverpb::{PutResponse, RangeResponse};
+use orrery_proto::etcdserverpb::{PutResponse, RangeResponse};
 use rand::RngExt;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! Set workload: each element is a key that is written once.
 
-use base::proto::etcdserverpb::{PutResponse, RangeResponse};
+use orrery_proto::etcdserverpb::{PutResponse, RangeResponse};
 use rand::RngExt;
 use serde_json::json;
 

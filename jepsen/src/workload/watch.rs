@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutResponse, WatchCreateRequest,
     watch_create_request::FilterType,
 };

@@ -119,5 +119,5 @@ impl Drop for WorkDir {
 
 /// Takes the host-wide lock of benchmarks and fault tests, unless the parent process holds it.
 pub fn lock_unless_inherited() -> Option<File> {
-    env::var_os(LOCKED_ENV).is_none().then(testkit::machine::exclusive)
+    env::var_os(LOCKED_ENV).is_none().then(orrery_testkit::machine::exclusive)
 }

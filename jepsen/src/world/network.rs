@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::history::MemberIndex;
-use testkit::tool::{run, run_with_input};
+use orrery_testkit::tool::{run, run_with_input};
 
 /// A traffic endpoint: one member, or all clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::{DISK_MIB, World, packets::Shaper};
-use testkit::tool::run;
+use orrery_testkit::tool::run;
 
 /// A fault injection capability and, if it is missing, the reason.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! Model checks of the leader lease and of commit wait (`src/raft/local_reads.rs`).
+//! Model checks of the leader lease and of commit wait (`src/raft/src/local_reads.rs`).
 //!
 //! Three members run Raft with joint consensus. Every entry counts as a write, which is visible
 //! once any member has applied it. The property is that no member could start a read that misses a

@@ -81,14 +81,14 @@ pub use self::{
     metrics::{Metrics, MetricsLevel},
     slow_log::{SlowCall, slow_calls},
 };
-use base::proto::{
+use orrery_member::{Admission, Node, ServingMode};
+use orrery_proto::{
     etcdserverpb::{auth_server, cluster_server, kv_server, lease_server, maintenance_server},
     server::{self, RpcResult},
     v3electionpb::election_server,
     v3lockpb::lock_server,
 };
-use member::{Admission, Node, ServingMode};
-use settings::Settings;
+use orrery_settings::Settings;
 
 /// The methods of a gRPC service.
 type Service = Vec<server::Method>;

@@ -12,14 +12,12 @@ use super::{
     chain::{Chain, Destination, LineHash},
     line::Line,
 };
-use base::{
-    proto::{audit::AuditRecord, care::HistoryIdentity, mark::format_time},
-    types::{Revision, SubRevision},
-};
-use store::{
+use orrery_proto::{audit::AuditRecord, care::HistoryIdentity, mark::format_time};
+use orrery_tables::{
     membership::history,
     mvcc::{self, ChangedKey},
 };
+use orrery_types::{Revision, SubRevision};
 
 /// A change of more keys continues in further lines.
 const KEYS_PER_LINE: usize = 500;
@@ -32,7 +30,7 @@ pub enum ExportError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
-    Storage(#[from] storage::Error),
+    Storage(#[from] orrery_storage::Error),
 }
 
 /// A member's stream of changes. After an error it must be opened again.
@@ -53,7 +51,7 @@ struct HistoryNames {
 }
 
 impl HistoryNames {
-    fn read(view: &mvcc::View) -> Result<HistoryNames, storage::Error> {
+    fn read(view: &mvcc::View) -> Result<HistoryNames, orrery_storage::Error> {
         let HistoryIdentity { id, parent, index, .. } = history::read(view.snapshot())?;
         let [own, parent] = [id, parent].map(super::history_name);
         Ok(HistoryNames { own, parent, index })
@@ -134,13 +132,17 @@ impl Exporter {
         Ok(self.chain.sync()?)
     }
 
-    fn remaining<'a>(&self, view: &'a mvcc::View) -> Result<Records<'a>, storage::Error> {
+    fn remaining<'a>(&self, view: &'a mvcc::View) -> Result<Records<'a>, orrery_storage::Error> {
         let revision = self.last.revision.saturating_sub(self.last.next.is_some().into());
         Records::after(view.snapshot(), self.sequence(), revision)
     }
 
     /// `name` is the history in the last line. Earlier releases wrote none.
-    fn is_of_history(&self, view: &mvcc::View, name: Option<&str>) -> Result<bool, storage::Error> {
+    fn is_of_history(
+        &self,
+        view: &mvcc::View,
+        name: Option<&str>,
+    ) -> Result<bool, orrery_storage::Error> {
         let (rows, last) = (view.snapshot(), &self.last);
         if last.sequence > super::position(rows)?.sequence || last.revision > view.revision().get()
         {
@@ -161,7 +163,7 @@ impl Exporter {
 
     /// Continues after the last missing record. Records are missing if this member has received a
     /// snapshot, or has not written a log before.
-    fn skip_gaps(&mut self, view: &mvcc::View, newest: u64) -> Result<(), storage::Error> {
+    fn skip_gaps(&mut self, view: &mvcc::View, newest: u64) -> Result<(), orrery_storage::Error> {
         let (mut expected, mut before) = (self.sequence() + 1, None);
         for record in self.remaining(view)? {
             let AuditRecord { sequence, revision, keys, .. } = record?;

@@ -14,19 +14,17 @@ use std::iter::Peekable;
 
 use prost::Message;
 
-use base::{
-    proto::{
-        audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame},
-        care::HistoryIdentity,
-    },
-    types::{KeyRange, Revision},
+use orrery_proto::{
+    audit::{AuditPosition, AuditRecord, BlameRequest, BlameResponse, KeyBlame},
+    care::HistoryIdentity,
 };
-use record::NewRecord;
-use storage::{
+use orrery_storage::{
     Batch, Cursor, Error, Rows, Snapshot,
     tables::{self, MetaKey, Table},
 };
-use store::mvcc;
+use orrery_tables::mvcc;
+use orrery_types::{KeyRange, Revision};
+use record::NewRecord;
 
 /// The streams of an audit log: the replicated records, and what only one member sees.
 pub const CHANGES: &str = "changes";
@@ -105,7 +103,7 @@ pub fn blame(view: &mvcc::View, request: &BlameRequest) -> Result<BlameResponse,
     let (revision, next) =
         view.latest_changes((&range, request.revision), BLAME_KEYS_MAX, |kv| {
             let record = origin(view.snapshot(), kv.mod_revision)?;
-            let manager = base::kubernetes::manager(&kv.value).unwrap_or_default();
+            let manager = orrery_values::manager(&kv.value).unwrap_or_default();
             let (revision, version) = (kv.mod_revision, kv.version);
             // The key would keep the whole value in memory.
             keys.push(KeyBlame { key: kv.key.to_vec().into(), revision, version, record, manager });

@@ -7,7 +7,8 @@ use std::io::Write;
 
 use serde::Serialize;
 
-use base::{kubernetes, proto::audit::Origin, types::MemberId};
+use orrery_proto::audit::Origin;
+use orrery_types::MemberId;
 
 /// Appends fields to an open JSON object that has at least one. Names must need no escaping.
 pub struct Line<'a>(pub(super) &'a mut Vec<u8>);
@@ -55,7 +56,7 @@ impl Line<'_> {
     }
 
     fn quote_key(&mut self, key: &[u8]) -> &mut Self {
-        if is_plain(key) { self.quote(key) } else { self.json(&kubernetes::key(key)) }
+        if is_plain(key) { self.quote(key) } else { self.json(&orrery_values::key(key)) }
     }
 
     pub(super) fn quote(&mut self, plain: &[u8]) -> &mut Self {
@@ -100,7 +101,7 @@ mod tests {
             let line = parse(|line| {
                 line.text("text", &text).key("key", &key).keys("all", [&key[..], b"b"].into_iter());
             });
-            let key = kubernetes::key(&key);
+            let key = orrery_values::key(&key);
             assert_eq!(line, json!({ "n": 1, "text": text, "key": key, "all": [key, "b"] }));
         }
     }

@@ -9,7 +9,8 @@ use prost::{
     encoding::{WireType, encode_key, encode_varint, encoded_len_varint, fixed64},
 };
 
-use base::{proto::audit::AuditRecord, types::MemberId};
+use orrery_proto::audit::AuditRecord;
+use orrery_types::MemberId;
 
 /// Field numbers of `AuditRecord`.
 const OPERATION: u32 = 4;
@@ -101,7 +102,7 @@ fn put_header(out: &mut Vec<u8>, field: u32, len: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::audit::Origin;
+    use orrery_proto::audit::Origin;
 
     #[track_caller]
     fn check(user: &str, certificate: &str, address: &str) {

@@ -5,7 +5,7 @@ use std::{
     sync::LazyLock,
 };
 
-use base::dependency::{Dependency, Kind, output::QueuedOutput};
+use orrery_concurrency::dependency::{Dependency, Kind, output::QueuedOutput};
 
 /// Bytes that may wait for the reader of stdout: about 40,000 lines.
 const QUEUE_BYTES: usize = 16 << 20;

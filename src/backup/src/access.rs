@@ -12,7 +12,7 @@ use object_store::{
 };
 
 use super::{Error, credentials_file::CredentialsFile, error_text::harmless_cause};
-use base::{secrets::redact_url, small_file};
+use orrery_input::{secrets::redact_url, small_file};
 
 /// Environment variable prefixes of the cloud providers.
 const ENV_PREFIXES: [&str; 3] = ["aws_", "azure_", "google_"];

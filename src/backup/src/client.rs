@@ -15,7 +15,7 @@ use tokio::{sync::Mutex, time::Instant};
 use tracing::{info, warn};
 
 use super::{Error, StoreConfig, access::Stores, error_text::http_status};
-use storage::off_thread;
+use orrery_storage::off_thread;
 
 /// Minimum interval between reads of the credential files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);

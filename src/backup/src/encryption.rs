@@ -16,7 +16,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::Error;
-use base::small_file::{GENERATE_ADVICE, SecretFile, Weakness};
+use orrery_input::small_file::{GENERATE_ADVICE, SecretFile, Weakness};
 
 const MAGIC: &[u8] = b"orrery-backup";
 const FORMAT: u8 = 1;
@@ -38,7 +38,7 @@ struct Key {
 
 impl Keys {
     pub fn read(current: &Path, others: &[PathBuf]) -> Result<Keys, Error> {
-        base::encryption::disable_core_dumps();
+        orrery_encryption::disable_core_dumps();
         let others = others.iter().map(|path| Key::read("--backup-other-key-files", path));
         [Key::read("--backup-key-file", current)]
             .into_iter()

@@ -3,14 +3,12 @@
 use bytes::Bytes;
 use prost::Message;
 
-use base::{
-    proto::{
-        care::{BackupChunk, BackupEntry, CommandHeader, Mark},
-        command::{Command, command::Operation},
-    },
-    types::LogId,
+use orrery_proto::{
+    care::{BackupChunk, BackupEntry, CommandHeader, Mark},
+    command::{Command, command::Operation},
 };
-use raft_log::{Entry, EntryKind};
+use orrery_raft_log::{Entry, EntryKind};
+use orrery_types::LogId;
 
 /// Returns the mark for `entry`, given the previous mark. The revision is carried over unchanged.
 pub fn advance(prev: Mark, entry: &Entry) -> Mark {

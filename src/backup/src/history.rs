@@ -1,13 +1,11 @@
 //! Grouping of timelines into histories, and selection of the history to restore.
 
 use super::{BackupStore, BackupTimeline, Error, ObjectName};
-use base::{
-    proto::{
-        care::{BackupOwner, HistoryIdentity},
-        mark::format_time,
-    },
-    types::ClusterId,
+use orrery_proto::{
+    care::{BackupOwner, HistoryIdentity},
+    mark::format_time,
 };
+use orrery_types::ClusterId;
 
 /// The timelines of one history.
 pub struct History {

@@ -51,9 +51,9 @@ pub use replay_range::{ReplayRange, RestoreTarget};
 pub use store::BackupStore;
 pub use timeline::{BackupTimeline, INFLIGHT_CHUNKS_MAX, TimelineEnd};
 
-use ::store::mvcc::Head;
-use base::proto::{care::Mark, mark::now_ms};
-use storage::Snapshot;
+use orrery_proto::{care::Mark, mark::now_ms};
+use orrery_storage::Snapshot;
+use orrery_tables::mvcc::Head;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -77,7 +77,7 @@ pub enum Error {
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
-    Storage(#[from] storage::Error),
+    Storage(#[from] orrery_storage::Error),
 }
 
 impl Error {
@@ -88,7 +88,7 @@ impl Error {
 }
 
 /// Returns a mark for `snapshot` at the current time, or `None` if no entry has been applied.
-pub fn mark(snapshot: &Snapshot) -> Result<Option<Mark>, storage::Error> {
+pub fn mark(snapshot: &Snapshot) -> Result<Option<Mark>, orrery_storage::Error> {
     let (revision, unix_ms) = (Head::read(snapshot)?.revision.get(), now_ms());
     Ok(snapshot.position()?.applied.map(|id| Mark { revision, unix_ms, ..Mark::from_id(id) }))
 }

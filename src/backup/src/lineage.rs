@@ -4,8 +4,8 @@
 use sha2::{Digest, Sha256};
 
 use super::{BackupStore, Error, History, HistoryFilter, history::describe_all};
-use base::proto::care::history_identity::Origin;
-use state_machine::REVISION_BUMP;
+use orrery_proto::care::history_identity::Origin;
+use orrery_state_machine::REVISION_BUMP;
 
 impl History {
     /// Returns the history that `id` names, or else the only one that no other has replaced.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use base::proto::care::{HistoryIdentity, Mark};
+use orrery_proto::care::{HistoryIdentity, Mark};
 
 /// The name of a log chunk, chunk directory, checkpoint or restore test. Sorts by log index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

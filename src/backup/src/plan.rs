@@ -4,7 +4,7 @@ use super::{
     BackupTimeline, Error, History, INFLIGHT_CHUNKS_MAX, ObjectName, ReplayRange, RestoreTarget,
     timeline::ChunkRef,
 };
-use base::proto::{
+use orrery_proto::{
     care::{BackupCheckpoint, BackupChunk, Coverage},
     mark::format_time,
 };

@@ -5,15 +5,12 @@ use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{BackupStore, Error, ReplayRange, RestorePlan, RestoreTarget, entries};
-use base::{
-    memory,
-    panics::contain,
-    proto::care::{BackupChunk, BackupPart, Mark},
-};
-use raft::{Formats, decode_entry};
-use raft_log::Entry;
-use state_machine::{ApplyResult, Position, StateMachine};
-use storage::{MemoryBudget, Scope, Storage, off_thread};
+use orrery_concurrency::panics::contain;
+use orrery_proto::care::{BackupChunk, BackupPart, Mark};
+use orrery_raft::{Formats, decode_entry};
+use orrery_raft_log::Entry;
+use orrery_state_machine::{ApplyResult, Position, StateMachine};
+use orrery_storage::{MemoryBudget, Scope, Storage, off_thread};
 
 /// Limits on the objects that are prefetched.
 const PREFETCH_OBJECTS: usize = 32;
@@ -198,7 +195,7 @@ impl Restore {
 
 /// Leaves most of the memory to the member, which may be serving from its own store.
 async fn limit_memory(storage: &Storage) -> Result<(), Error> {
-    let budget = MemoryBudget::fixed(BUDGET_BYTES.min(memory::target() / 8) as u64);
+    let budget = MemoryBudget::fixed(BUDGET_BYTES.min(orrery_memory::target() / 8) as u64);
     let storage = storage.clone();
     Ok(off_thread(move || storage.set_memory_budget(budget)).await?)
 }
@@ -209,7 +206,7 @@ fn prefetch<M: Message + Default + 'static>(
     paths: Vec<String>,
     largest_bytes: u64,
 ) -> impl Stream<Item = Result<M, Error>> + Unpin + use<M> {
-    let bytes = PREFETCH_BYTES.min(memory::target() / 32);
+    let bytes = PREFETCH_BYTES.min(orrery_memory::target() / 32);
     let depth = (bytes / largest_bytes as usize).clamp(1, PREFETCH_OBJECTS);
     let store = store.clone();
     let fetch = move |path: String| {

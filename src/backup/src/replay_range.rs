@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{BackupTimeline, Error, ObjectName, timeline::last_contiguous};
-use base::proto::care::{BackupChunk, Mark};
+use orrery_proto::care::{BackupChunk, Mark};
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

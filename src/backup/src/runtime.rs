@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use base::dependency::{Dependency, Kind};
+use orrery_concurrency::dependency::{Dependency, Kind};
 
 /// Threads for HTTP, TLS and signatures.
 const WORKERS: usize = 2;

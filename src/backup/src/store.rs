@@ -27,11 +27,11 @@ use super::{
     error_text::{describe, http_status, root_cause},
     runtime,
 };
-use base::{
+use orrery_concurrency::{
     dependency::{Dependency, Kind, single_flight::SingleFlight},
     panics::contain,
 };
-use storage::off_thread;
+use orrery_storage::off_thread;
 
 /// Time that a request may make no progress. A hung file system has no timeout of its own.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -78,7 +78,12 @@ impl BackupStore {
         let client = Arc::new(Client::new(config)?);
         let read = |current| Keys::read(current, &config.other_key_files);
         let key = config.key_file.as_deref().map(read).transpose()?.map(Arc::new);
-        Ok(Self { client, url: base::secrets::redact_url(&config.url).into(), key, retry: None })
+        Ok(Self {
+            client,
+            url: orrery_input::secrets::redact_url(&config.url).into(),
+            key,
+            retry: None,
+        })
     }
 
     /// Returns a store in memory with `objects`, as pairs of name and plaintext.
@@ -115,7 +120,7 @@ impl BackupStore {
     }
 
     /// Returns why the key that encrypts new objects is not known to be secret.
-    pub fn key_weakness(&self) -> Option<base::small_file::Weakness> {
+    pub fn key_weakness(&self) -> Option<orrery_input::small_file::Weakness> {
         self.key.as_ref()?.weakness()
     }
 

@@ -6,22 +6,20 @@ use prost::Message;
 use tempfile::TempDir;
 
 use super::{RestoreTarget::*, *};
-use ::store::mvcc::Head;
-use base::{
-    proto::{
-        care::{
-            BackupCheckpoint, BackupChunk, BackupEntry, BackupPart, HistoryIdentity, Mark,
-            history_identity::Origin,
-        },
-        command::{Command, command::Operation},
-        etcdserverpb::PutRequest,
+use orrery_proto::{
+    care::{
+        BackupCheckpoint, BackupChunk, BackupEntry, BackupPart, HistoryIdentity, Mark,
+        history_identity::Origin,
     },
-    types::ClusterId,
+    command::{Command, command::Operation},
+    etcdserverpb::PutRequest,
 };
-use raft::{Formats, decode_entry};
-use raft_log::{Entry, EntryKind};
-use state_machine::StateMachine;
-use storage::{Location, Storage};
+use orrery_raft::{Formats, decode_entry};
+use orrery_raft_log::{Entry, EntryKind};
+use orrery_state_machine::StateMachine;
+use orrery_storage::{Location, Storage};
+use orrery_tables::mvcc::Head;
+use orrery_types::ClusterId;
 
 /// A backup in which log entry n is a put that creates revision n + 1 at second n.
 struct Fixture {

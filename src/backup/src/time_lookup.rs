@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{BackupTimeline, Error, ObjectName, entries};
-use base::proto::care::{BackupChunk, Coverage, Mark};
+use orrery_proto::care::{BackupChunk, Coverage, Mark};
 
 /// Number of directories whose first chunk is read to find the nearest covered times.
 const NEAREST_DIRS: usize = 16;

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::{join_all, try_join_all};
 
 use super::{BackupStore, Error, ObjectName, entries, name};
-use base::{
-    proto::care::{BackupCheckpoint, BackupChunk, BackupEntry, BackupPart, HistoryIdentity, Mark},
-    types::ClusterId,
+use orrery_proto::care::{
+    BackupCheckpoint, BackupChunk, BackupEntry, BackupPart, HistoryIdentity, Mark,
 };
+use orrery_types::ClusterId;
 
 /// Maximum concurrent log chunk uploads. Up to this many chunks at the end of a timeline may be
 /// missing or corrupt.

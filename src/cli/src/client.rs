@@ -18,17 +18,18 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus::Serving, health_client::HealthClient,
 };
 
-use crate::proto::{EtcdError, diagnosis::FailureCause};
 use crate::{
-    network::{PeerUrl, dial::GrpcTarget, http_get},
-    proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
-    secrets::redact_url,
-    tls::{CertPair, DialFlags, DialTls, Trust},
-    tool::{
-        failure::{Exit, Failure, failed},
-        password,
-    },
+    failure::{Exit, Failure, failed},
+    password,
 };
+use orrery_input::secrets::redact_url;
+use orrery_net::{PeerUrl, dial::GrpcTarget, http_get};
+use orrery_proto::{
+    EtcdError,
+    diagnosis::FailureCause,
+    etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
+};
+use orrery_tls::{CertPair, DialFlags, DialTls, Trust};
 
 /// etcd's default client endpoint.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
@@ -103,7 +104,7 @@ pub struct Connection {
 
 /// Parses a duration such as `300ms`, `2s`, `1h30m` or `2d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    crate::duration::parse(text)
+    orrery_input::duration::parse(text)
         .ok_or_else(|| format!("invalid duration {text:?}; use a form like 90s, 1h30m or 2d"))
 }
 
@@ -306,7 +307,7 @@ impl Connection {
             (cert, key) => Some(CertPair { cert: cert.into(), key: key.into() }),
         };
         DialTls { cert, trust, flags: TLS_FLAGS }.config().map_err(|error| match error {
-            crate::tls::Error::Read { .. } => failed(error),
+            orrery_tls::Error::Read { .. } => failed(error),
             _ => interrupted(error).with_cause(FailureCause::Tls),
         })
     }

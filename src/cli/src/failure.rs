@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, process::ExitCode};
 
-use crate::proto::diagnosis::FailureCause;
+use orrery_proto::diagnosis::FailureCause;
 
 /// Exit statuses of etcdctl and etcdutl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

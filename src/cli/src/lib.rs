@@ -1,12 +1,16 @@
-//! Shared support for command-line tools: argument parsing, client connections and exit codes.
+//! What all commands share: argument parsing, the connection to a cluster, output and exit codes.
 
 pub mod client;
+mod command;
 pub mod failure;
 pub mod password;
+pub mod progress;
+pub mod rate_limit;
 pub mod report;
 mod stdout;
 pub mod table;
 pub mod terminal;
+pub mod version;
 
 use std::{
     ffi::OsString,
@@ -20,8 +24,9 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-pub use crate::fs::io_message;
+pub use command::Command;
 use failure::{Failure, failed};
+pub use orrery_fs::io_message;
 pub use stdout::{print, print_failure, succeed, try_print};
 
 /// Output options.
@@ -124,6 +129,13 @@ pub fn env_vars() -> impl Iterator<Item = (OsString, OsString)> {
 /// Returns `$TMPDIR`, or else `/tmp`.
 pub fn temp_dir() -> PathBuf {
     std::env::temp_dir()
+}
+
+/// Returns the path of this binary, which gives child processes their name. If the file has been
+/// replaced, as in an upgrade, only the kernel's link still leads to the running binary.
+pub fn current_exe() -> PathBuf {
+    let path = std::env::current_exe().ok().filter(|path| path.exists());
+    path.unwrap_or_else(|| "/proc/self/exe".into())
 }
 
 /// Prompts the user to confirm `action`.

@@ -9,7 +9,7 @@ use super::{
     failure::{Failure, failed},
     io_message,
 };
-use crate::small_file;
+use orrery_input::small_file;
 
 /// Maximum length of a password read from stdin.
 const LINE_BYTES_MAX: u64 = 4096;

@@ -10,7 +10,7 @@ const SHOW_DELAY: Duration = Duration::from_secs(2);
 /// Minimum progress between updates, to limit clock reads.
 const STEP_BYTES: u64 = 1 << 20;
 
-pub(crate) struct Progress {
+pub struct Progress {
     bar: ProgressBar,
     start: Instant,
     visible: bool,
@@ -22,13 +22,13 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Creates a bar that counts bytes.
-    pub(super) fn new(label: &'static str) -> Progress {
+    pub fn new(label: &'static str) -> Progress {
         let style = "{msg} [{bar:40}] {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
         Progress::styled(label, style, STEP_BYTES)
     }
 
     /// Creates a bar that counts keys.
-    pub(super) fn for_keys(label: &'static str) -> Progress {
+    pub fn for_keys(label: &'static str) -> Progress {
         Progress::styled(label, "{msg} [{bar:40}] {human_pos}/{human_len} keys, {eta} left", 1)
     }
 
@@ -43,18 +43,18 @@ impl Progress {
     }
 
     /// Advances the position by `delta`.
-    pub(super) fn add(&mut self, delta: u64, total: u64) {
+    pub fn add(&mut self, delta: u64, total: u64) {
         self.done += delta;
         self.set(self.done, total);
     }
 
     /// Prints to standard output, above the bar.
-    pub(super) fn print(&self, text: &str) {
-        self.bar.suspend(|| base::tool::print(text));
+    pub fn print(&self, text: &str) {
+        self.bar.suspend(|| crate::print(text));
     }
 
     /// Sets the position. Cheap to call often: small advances are skipped.
-    pub(super) fn set(&mut self, done: u64, total: u64) {
+    pub fn set(&mut self, done: u64, total: u64) {
         if done < self.next {
             return;
         }

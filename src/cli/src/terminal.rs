@@ -10,13 +10,13 @@ use std::{
     io::Write as _,
 };
 
-use crate::kubernetes::is_invisible;
+use orrery_values::is_invisible;
 
 /// Like [`std::eprint!`], but [escapes](escape) the text, and ignores a closed stderr.
 #[macro_export]
 macro_rules! eprint {
     ($($arguments:tt)*) => {
-        $crate::tool::terminal::print_error(format_args!($($arguments)*))
+        $crate::terminal::print_error(format_args!($($arguments)*))
     };
 }
 
@@ -24,7 +24,7 @@ macro_rules! eprint {
 #[macro_export]
 macro_rules! eprintln {
     ($($arguments:tt)*) => {
-        $crate::tool::terminal::print_error(format_args!("{}\n", format_args!($($arguments)*)))
+        $crate::terminal::print_error(format_args!("{}\n", format_args!($($arguments)*)))
     };
 }
 

@@ -6,24 +6,11 @@ use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{audit, backup, capacity, encryption, history, read_mode, upgrade};
-use base::tool::{
-    self, Invocation,
+use orrery_cli::{
+    Invocation,
     client::interrupted,
     failure::{self, Failure, failed},
 };
-
-pub(super) const COMMANDS: [&str; 10] = [
-    "backup",
-    "capacity",
-    "read-mode",
-    "history",
-    "blame",
-    "diff",
-    "undo",
-    "audit",
-    "encryption",
-    "upgrade",
-];
 
 #[derive(Debug, Parser)]
 #[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
@@ -80,9 +67,10 @@ pub(super) enum UpgradeCommand {
     Check(upgrade::Arguments),
 }
 
-/// Runs a command. `args` must start with one of [`COMMANDS`].
+/// Runs a command. `args` must start with its name.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::finish(tool::parse::<Command>(args).and_then(|parsed| match parsed {
+    orrery_fs::permissions::restrict_umask();
+    failure::finish(orrery_cli::parse::<Command>(args).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
         Invocation::Run(command) => {
             // Reads FAILPOINTS; a no-op except in test builds.

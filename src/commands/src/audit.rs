@@ -11,18 +11,14 @@ use super::{
     history::{blame::UNSUPPORTED, reader::Cluster},
     target::Target,
 };
-use base::{
-    kubernetes,
-    proto::audit::{AuditSet, AuditStatus},
-    tool::{
-        Format,
-        client::rpc_failure,
-        failure::{Failure, failed},
-        print,
-        table::{Column, table},
-    },
-    types,
+use orrery_cli::{
+    Format,
+    client::rpc_failure,
+    failure::{Failure, failed},
+    print,
+    table::{Column, table},
 };
+use orrery_proto::audit::{AuditSet, AuditStatus};
 
 /// The error of a member whose status is unknown.
 const NO_RESPONSE: &str = "no response";
@@ -80,8 +76,8 @@ async fn set(target: &Target, enabled: bool, reads: Option<Vec<Bytes>>) -> Resul
         Code::Unimplemented => failed(UNSUPPORTED),
         _ => rpc_failure(status),
     })?;
-    if enabled && noted < types::Format::AUDIT {
-        eprintln!("Warning: {}.", types::Format::AUDIT.notice());
+    if enabled && noted < orrery_proto::Format::AUDIT {
+        eprintln!("Warning: {}.", orrery_proto::Format::AUDIT.notice());
     }
     for (name, status) in members.iter().filter(|(_, status)| !status.error.is_empty()) {
         eprintln!("Warning: {name}: {}.", status.error);
@@ -122,7 +118,7 @@ async fn status(target: &Target) -> Result<String, Failure> {
 /// A member that does not respond has only an error.
 async fn members(
     cluster: &Cluster,
-) -> Result<(Vec<(String, AuditStatus)>, types::Format), Failure> {
+) -> Result<(Vec<(String, AuditStatus)>, orrery_proto::Format), Failure> {
     let statuses = cluster.status(Default::default()).await?.unwrap_or_default();
     if statuses.iter().all(|status| status.audit.is_none()) {
         return Err(failed(UNSUPPORTED));
@@ -132,7 +128,8 @@ async fn members(
         Some(status) => (name, status.audit.clone().unwrap_or_default()),
         None => (name, AuditStatus { error: NO_RESPONSE.to_owned(), ..AuditStatus::default() }),
     });
-    let noted = statuses.iter().map(|status| types::Format::from_wire(status.noted_format)).min();
+    let noted =
+        statuses.iter().map(|status| orrery_proto::Format::from_wire(status.noted_format)).min();
     Ok((members.collect(), noted.unwrap_or_default()))
 }
 
@@ -143,7 +140,7 @@ fn config(members: &[(String, AuditStatus)]) -> AuditSet {
 }
 
 fn prefixes(config: &AuditSet) -> Vec<String> {
-    config.read_prefixes.iter().map(|prefix| kubernetes::key(prefix)).collect()
+    config.read_prefixes.iter().map(|prefix| orrery_values::key(prefix)).collect()
 }
 
 fn describe(config: &AuditSet) -> String {

@@ -7,20 +7,19 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::{history::reader::Cluster, point_in_time::BackupArgs, target::Target};
-use backup::{History, RestorableRange};
-use base::{
-    proto::{
-        care::{BackupStatus, CareStatusRequest, Mark},
-        mark::format_time,
-    },
-    tool::{
-        Format, Output,
-        failure::{Failure, failed},
-        print,
-        table::{Column, table},
-    },
+use super::{history::reader::Cluster, target::Target};
+use orrery_backup::{History, RestorableRange};
+use orrery_cli::{
+    Format, Output,
+    failure::{Failure, failed},
+    print,
+    table::{Column, table},
 };
+use orrery_proto::{
+    care::{BackupStatus, CareStatusRequest, Mark},
+    mark::format_time,
+};
+use orrery_restore::point_in_time::BackupArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct List {

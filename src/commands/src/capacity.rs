@@ -6,19 +6,15 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::{history::reader::Cluster, target::Target};
-use base::{
-    kubernetes,
-    proto::capacity::{
-        Capacity, CapacitySet, CompactionRetention, MemberCapacity, SetCapacityRequest,
-    },
-    tool::{
-        Format,
-        client::rpc_failure,
-        failure::{Failure, failed},
-        print,
-        table::{Column, table},
-    },
-    types,
+use orrery_cli::{
+    Format,
+    client::rpc_failure,
+    failure::{Failure, failed},
+    print,
+    table::{Column, table},
+};
+use orrery_proto::capacity::{
+    Capacity, CapacitySet, CompactionRetention, MemberCapacity, SetCapacityRequest,
 };
 
 const UNSUPPORTED: &str = "--endpoints must point to an Orrery release that has `orrery capacity`";
@@ -86,7 +82,7 @@ struct ChangeOptions {
 }
 
 fn parse_quota(text: &str) -> Result<i64, String> {
-    base::size::parse(text)?.try_into().map_err(|_| "the size is too large".to_owned())
+    orrery_input::size::parse(text)?.try_into().map_err(|_| "the size is too large".to_owned())
 }
 
 /// A number without a unit is rejected: to etcd it means hours or revisions, by another flag.
@@ -94,7 +90,7 @@ fn parse_period(text: &str) -> Result<CompactionRetention, &'static str> {
     if text == "unlimited" {
         return Ok(CompactionRetention::default());
     }
-    let period = base::duration::parse(text);
+    let period = orrery_input::duration::parse(text);
     match period.and_then(|period| period.as_millis().try_into().ok()) {
         Some(period_ms @ 1..) => Ok(CompactionRetention { period_ms, revisions: 0 }),
         _ => Err("expected a duration such as 30m, 12h or 7d, or `unlimited`"),
@@ -138,7 +134,7 @@ async fn apply(change: CapacitySet, options: &ChangeOptions) -> Result<String, F
     }
     response.objections.iter().for_each(|objection| eprintln!("Warning: {objection}."));
     if response.new_format != 0 {
-        eprintln!("Warning: {}.", types::Format::from_wire(response.new_format).notice());
+        eprintln!("Warning: {}.", orrery_proto::Format::from_wire(response.new_format).notice());
     }
     if cluster.initial_status.errors.iter().any(|error| error.contains("NOSPACE")) {
         eprintln!(
@@ -165,7 +161,7 @@ async fn show(target: &Target) -> Result<String, Failure> {
     }
     let (mut members, mut unknown) = (Vec::new(), Vec::new());
     for (name, status) in cluster.by_member(&statuses).await? {
-        match status.filter(|status| status.format >= types::Format::CAPACITY.to_wire()) {
+        match status.filter(|status| status.format >= orrery_proto::Format::CAPACITY.to_wire()) {
             // A witness stores no keys.
             Some(status) => members.extend(status.capacity.map(|space| (name, space))),
             None => unknown.push(name),
@@ -199,7 +195,7 @@ fn row((name, space): &(String, MemberCapacity)) -> [String; 5] {
     let size = |bytes| HumanBytes(bytes).to_string();
     let [quota_source, retention_source] = sources(space);
     [
-        kubernetes::escape(name),
+        orrery_values::escape(name),
         size(space.db_size),
         format!("{} ({quota_source})", space.quota().map_or("unlimited".to_owned(), size)),
         space.room().map_or("unknown".to_owned(), size),

@@ -16,11 +16,11 @@ use anyhow::{Context, anyhow, ensure};
 use chrono::{DateTime, NaiveDate, Utc};
 use clap::Parser;
 
-use base::small_file;
-use base::tls::{
+use orrery_cli::{Invocation, parse};
+use orrery_input::small_file;
+use orrery_tls::{
     CLIENT_CA_FILE, CaSet, CertPair, CertificateAuthority, PEER_CA_FILE, Usage, covers_hosts, x509,
 };
-use base::tool::{Invocation, parse};
 
 const DEFAULT_YEARS: u32 = 10;
 const YEARS_MAX: u32 = 100;
@@ -136,11 +136,11 @@ impl Leaf<'_> {
 /// Runs the command. `args` must start with `certs`.
 pub(crate) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args = match parse(args).map_err(|err| anyhow!("certs: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
+        Invocation::Print(text) => return Ok(orrery_cli::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let issued = generate(&args).context("certs")?;
-    Ok(base::tool::succeed(&format!("{issued} certificates issued in {}\n", args.out.display())))
+    Ok(orrery_cli::succeed(&format!("{issued} certificates issued in {}\n", args.out.display())))
 }
 
 /// Issues the missing or outdated certificates and returns their number, excluding CAs. Checks all

@@ -18,7 +18,7 @@ use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 use anyhow::{Context, anyhow};
 use clap::Parser;
 
-use base::tool::{Invocation, client::Connection, failure, parse};
+use orrery_cli::{Invocation, client::Connection, failure, parse};
 
 /// The subcommand's name.
 pub(super) const COMMAND: &str = "chart-job";
@@ -62,7 +62,7 @@ enum Job {
 /// Runs the command. `args` must start with [`COMMAND`].
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let job = match parse(args).map_err(|failure| anyhow!(failure.message))? {
-        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
+        Invocation::Print(text) => return Ok(orrery_cli::succeed(&text)),
         Invocation::Run(job) => job,
     };
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -77,7 +77,7 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
         Job::Shrink { previous, .. } | Job::CheckRemoved { previous, .. }
             if !previous.try_exists()? =>
         {
-            Ok(base::tool::succeed("The release is not installed yet.\n"))
+            Ok(orrery_cli::succeed("The release is not installed yet.\n"))
         }
         Job::Shrink { previous, names } => {
             let args = ["members", "set", &names, "--if-needed", "--timeout=2m", "--previous"];

@@ -2,24 +2,18 @@
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
-use clap::{Command, CommandFactory, Parser};
+use clap::{Command, Parser};
 use clap_complete::Shell;
 
-use crate::{
-    certs, chaos, down, members, migration, rate_limit, region, sla, status, support_bundle, up,
-    verify,
-};
-use base::tool::{
-    self, Invocation,
+use orrery_cli::{
+    Invocation,
     failure::{self, Failure, failed},
 };
-
-pub const COMMAND: &str = "completion";
 
 /// Print the completion script for a shell, or write the man pages.
 #[derive(Debug, Parser)]
 #[command(name = "orrery completion")]
-struct Arguments {
+pub(super) struct Arguments {
     /// The shell, such as bash, zsh or fish.
     #[arg(required_unless_present = "man")]
     shell: Option<Shell>,
@@ -29,14 +23,11 @@ struct Arguments {
     man: Option<PathBuf>,
 }
 
-/// Runs the command. `server` has the server's flags and its own commands.
-///
-/// # Errors
-/// Never: failures are printed, and returned as the exit status.
-pub fn run(arguments: Vec<OsString>, server: Command) -> anyhow::Result<ExitCode> {
-    failure::finish(tool::parse::<Arguments>(arguments).and_then(|parsed| match parsed {
+/// Runs the command. `arguments` must start with `completion`.
+pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    failure::finish(orrery_cli::parse::<Arguments>(arguments).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
-        Invocation::Run(arguments) => arguments.run(with_tools(server)),
+        Invocation::Run(arguments) => arguments.run(crate::definition()),
     }))
 }
 
@@ -54,28 +45,4 @@ impl Arguments {
         }
         String::from_utf8(script).map_err(failed)
     }
-}
-
-fn with_tools(server: Command) -> Command {
-    let region = region::Arguments::command();
-    // `orrery recover` is short for `orrery region force-recover`.
-    let globals = region.get_arguments().cloned();
-    let recover =
-        region.find_subcommand("force-recover").map(|c| c.clone().args(globals).name("recover"));
-    let tools = [
-        ("certs", certs::Arguments::command()),
-        ("chaos", chaos::Arguments::command()),
-        (COMMAND, Arguments::command()),
-        ("down", down::Arguments::command()),
-        ("members", members::Arguments::command()),
-        ("migrate", migration::Arguments::command()),
-        ("rate-limit", rate_limit::Arguments::command()),
-        ("region", region),
-        ("sla", sla::Arguments::command()),
-        ("status", status::Arguments::command()),
-        ("support-bundle", support_bundle::Arguments::command()),
-        ("up", up::Arguments::command()),
-        ("verify", verify::Arguments::command()),
-    ];
-    server.subcommands(tools.map(|(name, command)| command.name(name))).subcommands(recover)
 }

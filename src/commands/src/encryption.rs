@@ -11,18 +11,16 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::{history::reader::Cluster, target::Target};
-use base::{
-    proto::{
-        encryption::{DataKeyStatus, EncryptionStatus, RotateKeysRequest},
-        mark::format_time,
-    },
-    tool::{
-        Format,
-        client::{duration, rpc_failure},
-        failure::{Failure, failed},
-        print,
-        table::{Column, table},
-    },
+use orrery_cli::{
+    Format,
+    client::{duration, rpc_failure},
+    failure::{Failure, failed},
+    print,
+    table::{Column, table},
+};
+use orrery_proto::{
+    encryption::{DataKeyStatus, EncryptionStatus, RotateKeysRequest},
+    mark::format_time,
 };
 
 const UNSUPPORTED: &str = "--endpoints must point to an Orrery release with encryption at rest";

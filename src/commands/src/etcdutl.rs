@@ -5,15 +5,13 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{Parser, Subcommand};
 
 use super::snapshot::{self, Offline, Output};
-use api::grpc::version;
-use base::{
-    data_dir::DataDir,
-    tool::{
-        Invocation,
-        failure::{self, Exit, Failure, failed},
-        parse,
-    },
+use orrery_api::grpc::version;
+use orrery_cli::{
+    Invocation,
+    failure::{self, Exit, Failure, failed},
+    parse,
 };
+use orrery_data_dir::DataDir;
 
 /// etcdutl-compatible commands for data directories and snapshot files.
 #[derive(Debug, Parser)]
@@ -71,6 +69,7 @@ enum Command {
 
 /// Runs an etcdutl command. `args` exclude the binary name.
 pub fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    orrery_fs::permissions::restrict_umask();
     let args = [vec!["etcdutl".into()], args].concat();
     failure::finish(parse(args).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
@@ -121,11 +120,11 @@ fn check_data_dir(command: &str, data_dir: &str) -> Result<(), Failure> {
         return Err(Failure::new(Exit::Error, "required flag(s) \"data-dir\" not set"));
     }
     let path = std::path::Path::new(data_dir);
-    if etcd_format::find(path).is_some() {
+    if orrery_etcd_format::find(path).is_some() {
         return Err(failed(format!(
             "{data_dir} holds etcd data, which Orrery never modifies; {command} it with etcd's \
              own etcdutl, or import it with `etcdutl snapshot restore {} --data-dir NEW`",
-            base::types::shell::quote(data_dir)
+            orrery_types::shell::quote(data_dir)
         )));
     }
     match DataDir::holds_member(path) {

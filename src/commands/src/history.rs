@@ -14,26 +14,23 @@ use clap::Args;
 use serde_json::json;
 use tonic::Code;
 
-use super::point_in_time::{PointInTime, parse_point};
-use backup::{ReplayRange, RestoreTarget};
-use base::{
-    kubernetes,
-    proto::{
-        audit::AuditRecord,
-        care::{HistoryRequest, KeyVersion},
-        mark::format_time,
-    },
-    tool::{
-        Output,
-        client::rpc_failure,
-        failure::{Failure, failed},
-        print,
-        report::Report,
-    },
-};
 use diff::{indent, lines};
+use orrery_backup::{ReplayRange, RestoreTarget};
+use orrery_cli::{
+    Output,
+    client::rpc_failure,
+    failure::{Failure, failed},
+    print,
+    report::Report,
+};
+use orrery_proto::{
+    audit::AuditRecord,
+    care::{HistoryRequest, KeyVersion},
+    mark::format_time,
+};
+use orrery_restore::point_in_time::{PointInTime, parse_point};
+use orrery_state_machine::ApplyResult;
 use reader::{Cluster, RestoredState, Sources, State, StateResolver};
-use state_machine::ApplyResult;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -76,7 +73,7 @@ impl Arguments {
                 versions.extend(replayed.map_err(failed)?);
                 let rows = restored.restoration.storage().snapshot();
                 for (revision, version) in versions.iter_mut().filter(|(_, v)| v.record.is_none()) {
-                    version.record = audit::origin(&rows, *revision).map_err(failed)?;
+                    version.record = orrery_audit::origin(&rows, *revision).map_err(failed)?;
                 }
             }
         } else if compact_rev > 0 && !versions.is_empty() {
@@ -85,21 +82,21 @@ impl Arguments {
             );
         }
         if versions.is_empty() {
-            text += &format!("There is no key {}.\n", kubernetes::quote(&key));
+            text += &format!("There is no key {}.\n", orrery_values::quote(&key));
             if compact_rev > 0 && self.since.is_none() {
                 text += &format!(
                     "If it was deleted before revision {compact_rev}, --since finds it in a backup.\n"
                 );
             }
         }
-        let (key, mut report) = (kubernetes::key(&key), Report::new(self.output.format));
+        let (key, mut report) = (orrery_values::key(&key), Report::new(self.output.format));
         print(&report.fields(text, &json!({ "key": key, "compactRevision": compact_rev })));
         print(&report.list("versions"));
         let mut older = older.as_ref();
         for (revision, version) in &versions {
             let kv = version.kv.as_ref().filter(|kv| kv.version > 0);
             let lines =
-                lines(&kv.map(|kv| kubernetes::version_diff(older, kv)).unwrap_or_default());
+                lines(&kv.map(|kv| orrery_values::version_diff(older, kv)).unwrap_or_default());
             let json = || {
                 json!({
                     "revision": revision,
@@ -163,7 +160,7 @@ async fn replay_versions(
     restored: &mut RestoredState,
     key: &Bytes,
     compact_rev: i64,
-) -> Result<Versions, backup::Error> {
+) -> Result<Versions, orrery_backup::Error> {
     let (timeline, mut versions) = (&restored.timeline, Versions::new());
     let from = restored.restoration.reached;
     let target = RestoreTarget::Revision(compact_rev.max(from.revision));

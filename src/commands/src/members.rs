@@ -12,16 +12,14 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
-use base::{
-    proto::care::{SetMembersRequest, SetMembersResponse, care_client::CareClient},
-    small_file,
-    tool::{
-        Format, Invocation, Output,
-        client::{Connection, TokenAuth, duration, log_in, rpc_failure},
-        failure::{self, Exit, Failure, failed},
-        parse,
-    },
+use orrery_cli::{
+    Format, Invocation, Output,
+    client::{Connection, TokenAuth, duration, log_in, rpc_failure},
+    failure::{self, Exit, Failure, failed},
+    parse,
 };
+use orrery_input::small_file;
+use orrery_proto::care::{SetMembersRequest, SetMembersResponse, care_client::CareClient};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -115,7 +113,7 @@ impl Arguments {
                 Ok(resp) => {
                     removed.extend(resp.removing.iter().cloned());
                     if resp.new_format != 0 && new_format.replace(resp.new_format).is_none() {
-                        let format = base::types::Format::from_wire(resp.new_format);
+                        let format = orrery_proto::Format::from_wire(resp.new_format);
                         eprintln!("Warning: {}.", format.notice());
                     }
                     if resp.is_complete || req.dry_run {

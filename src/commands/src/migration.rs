@@ -16,17 +16,15 @@ use std::{
 use clap::{Args, Parser, Subcommand};
 use tonic::{Code, transport::Channel};
 
-use base::{
-    proto::connect::{
-        ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest, ClustersResponse,
-        ClustersSwitchRequest, clusters_client::ClustersClient, migration_request::Action,
-    },
-    tool::{
-        Format, Invocation, Output,
-        client::{Connection, duration, rpc_failure},
-        failure::{self, Exit, Failure, failed},
-        parse,
-    },
+use orrery_cli::{
+    Format, Invocation, Output,
+    client::{Connection, duration, rpc_failure},
+    failure::{self, Exit, Failure, failed},
+    parse,
+};
+use orrery_proto::connect::{
+    ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest, ClustersResponse,
+    ClustersSwitchRequest, clusters_client::ClustersClient, migration_request::Action,
 };
 
 /// Monitor a running etcd cluster, keep a standby of it, migrate from it live, or roll back.
@@ -251,7 +249,7 @@ fn confirm(steps: &[String]) -> Result<(), Failure> {
     if io::stdin().is_terminal() {
         eprintln!("{}", steps.join("\n"));
     }
-    match base::tool::confirm("delete the connection")? {
+    match orrery_cli::confirm("delete the connection")? {
         true => Ok(()),
         false => Err(failed("nothing was deleted")),
     }

@@ -4,18 +4,15 @@ use std::{path::PathBuf, time::UNIX_EPOCH};
 
 use clap::Args;
 
-use super::serve::identity::initial_members;
-use crate::config::{ClusterState, InitialCluster, Url};
-use base::{
-    data_dir::RestoreDir,
-    encryption::Keyring,
-    tool::failure::{Failure, failed},
-    types::{Identity, MemberId},
-};
-use etcd_format::{ClusterSpec, Origin};
-use key_store::{KeyStore, MasterKeys};
-use storage::{Location, Storage};
-use store::membership::ids;
+use orrery_cli::failure::{Failure, failed};
+use orrery_data_dir::RestoreDir;
+use orrery_encryption::Keyring;
+use orrery_etcd_format::{ClusterSpec, Origin};
+use orrery_key_store::{KeyStore, MasterKeys};
+use orrery_server::config::{ClusterState, InitialCluster, Url};
+use orrery_storage::{Location, Storage};
+use orrery_tables::membership::ids;
+use orrery_types::{Identity, MemberId};
 
 #[derive(Debug, Args)]
 pub(super) struct NewMember {
@@ -93,13 +90,13 @@ impl NewMember {
             .map_err(|error| failed(format!("--initial-advertise-peer-urls: {error}")))?;
         advertised.sort();
         initial.check(&self.name, &advertised).map_err(failed)?;
-        let members = initial_members(&initial);
+        let members = initial.with_ids();
         let own = members.iter().find(|member| member.name == self.name);
         let own = own.ok_or_else(|| failed("--name is not in --initial-cluster"))?;
         let voters = || members.iter().map(|member| MemberId(member.id));
         let cluster = ids::cluster_id(voters());
         let identity = Identity { cluster, member: MemberId(own.id) };
-        let membership = raft::initial_membership(voters());
+        let membership = orrery_raft::initial_membership(voters());
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let origin = Origin::Restore { unix_ms: u64::try_from(now.as_millis()).unwrap_or(0) };
         Ok((identity, ClusterSpec { cluster, members: members.clone(), membership, origin }))

@@ -8,20 +8,16 @@ use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::{history::reader::Cluster, target::Target};
-use base::{
-    kubernetes,
-    proto::{
-        care::{CareStatusRequest, MemberCare},
-        read_mode::{ReadMode, ReadModeSet, ReadModeStatus},
-    },
-    tool::{
-        Format,
-        client::rpc_failure,
-        failure::{Failure, failed},
-        print,
-        table::{Column, table},
-    },
-    types,
+use orrery_cli::{
+    Format,
+    client::rpc_failure,
+    failure::{Failure, failed},
+    print,
+    table::{Column, table},
+};
+use orrery_proto::{
+    care::{CareStatusRequest, MemberCare},
+    read_mode::{ReadMode, ReadModeSet, ReadModeStatus},
 };
 
 const UNSUPPORTED: &str = "--endpoints must point to an Orrery release that has `orrery read-mode`";
@@ -85,8 +81,11 @@ struct Report {
 impl Command {
     pub(super) async fn run(mut self) -> Result<String, Failure> {
         let (Command::Show(options) | Command::Set(Set { options, .. })) = &mut self;
-        tools::use_local_cluster(&mut options.target.connection, options.dir.as_deref())
-            .map_err(failed)?;
+        orrery_local_cluster::use_local_cluster(
+            &mut options.target.connection,
+            options.dir.as_deref(),
+        )
+        .map_err(failed)?;
         match &self {
             Command::Show(Options { target, .. }) => {
                 target.connection.with_timeout(Box::pin(show(target))).await
@@ -121,7 +120,7 @@ impl Set {
             cluster.admin().set_read_mode(request).await.map_err(rpc_failure)?;
         }
         if self.activates_format(&before) {
-            eprintln!("Warning: {}.", types::Format::READ_MODES.notice());
+            eprintln!("Warning: {}.", orrery_proto::Format::READ_MODES.notice());
         }
         if self.dry_run {
             eprintln!("The read mode would be {}.", self.mode.name());
@@ -139,7 +138,7 @@ impl Set {
     /// Fails unless the change can be made, and the members' clocks allow the mode.
     fn check(&self, before: &Report) -> Result<(), Failure> {
         let silent = before.unknown.iter().map(|name| {
-            format!("{} is unreachable or runs an earlier release", kubernetes::escape(name))
+            format!("{} is unreachable or runs an earlier release", orrery_values::escape(name))
         });
         let mut objections = Vec::from_iter(silent);
         if self.activates_format(before) && !objections.is_empty() {
@@ -156,7 +155,7 @@ impl Set {
                 ("", None) => "it reports no error bound",
                 (reason, _) => reason,
             };
-            objections.push(format!("{}: {reason}", kubernetes::escape(name)));
+            objections.push(format!("{}: {reason}", orrery_values::escape(name)));
         }
         if self.mode != ReadMode::CommitWait || self.force || objections.is_empty() {
             return Ok(());
@@ -211,7 +210,7 @@ impl Report {
         }
         members.sort_by(|a, b| a.0.cmp(&b.0));
         let has_format =
-            statuses.iter().all(|it| it.noted_format >= types::Format::READ_MODES.to_wire());
+            statuses.iter().all(|it| it.noted_format >= orrery_proto::Format::READ_MODES.to_wire());
         Ok(Report { members, unknown, has_format })
     }
 
@@ -245,7 +244,12 @@ impl Report {
             Format::Table => {
                 let cells = rows.map(|(name, mode, error_us, fallback)| {
                     let bound = error_us.map_or("unknown".into(), |us| format!("{} ms", us / 1e3));
-                    [kubernetes::escape(name), mode.into(), bound, fallback.unwrap_or("no").into()]
+                    [
+                        orrery_values::escape(name),
+                        mode.into(),
+                        bound,
+                        fallback.unwrap_or("no").into(),
+                    ]
                 });
                 table(["MEMBER", "MODE", "CLOCK ERROR BOUND", "FALLBACK"].map(Column::left), cells)
             }

@@ -1,8 +1,7 @@
 //! `orrery region`: leader placement and failover between regions. Connection and output flags
 //! follow etcdctl; the terminology follows Azure Cosmos DB.
 
-mod recover;
-mod show;
+pub(crate) mod show;
 mod verify;
 
 #[cfg(test)]
@@ -18,21 +17,17 @@ use std::{
 use clap::{Parser, Subcommand, ValueEnum};
 use tonic::{Code, Status, service::interceptor::InterceptedService, transport::Channel};
 
-use super::cluster_dir;
-use base::{
-    proto::region::{
-        Account, Failback, Force as Forced, Location, RegionsConfigureRequest,
-        RegionsFailoverRequest, RegionsOfflineRequest, RegionsOnlineRequest,
-        RegionsSetPrioritiesRequest, RegionsShowRequest, regions_client::RegionsClient,
-    },
-    tool::{
-        Invocation,
-        client::{Connection, TokenAuth, duration, interrupted},
-        failure::{self, Exit, Failure, failed},
-        parse,
-    },
+use orrery_cli::{
+    Invocation,
+    client::{Connection, TokenAuth, duration, interrupted},
+    failure::{self, Exit, Failure, failed},
+    parse,
 };
-use recover::ForceRecover;
+use orrery_proto::region::{
+    Account, Failback, Force as Forced, Location, RegionsConfigureRequest, RegionsFailoverRequest,
+    RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest, RegionsShowRequest,
+    regions_client::RegionsClient,
+};
 use show::Format;
 use verify::Placement;
 
@@ -40,6 +35,16 @@ use verify::Placement;
 #[derive(Debug, Parser)]
 #[command(name = "orrery region", disable_help_subcommand = true)]
 pub(super) struct Arguments {
+    #[command(flatten)]
+    target: Target,
+
+    #[command(subcommand)]
+    command: Command,
+}
+
+// The cluster and the output format. clap would show a doc comment as help.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Target {
     /// Output format (json, table).
     #[arg(short = 'w', long = "write-out", global = true, default_value = "table")]
     write_out: String,
@@ -52,19 +57,6 @@ pub(super) struct Arguments {
 
     #[command(flatten)]
     connection: Connection,
-
-    #[command(subcommand)]
-    command: AnyCommand,
-}
-
-#[derive(Debug, Subcommand)]
-enum AnyCommand {
-    #[command(flatten)]
-    Policy(Command),
-    /// Recover from a permanent loss of quorum by making a surviving member a new single-member
-    /// cluster. Without --accept-data-loss, only reports the survivors and their log positions.
-    #[command(override_usage = "orrery recover [OPTIONS]")]
-    ForceRecover(ForceRecover),
 }
 
 #[derive(Debug, Subcommand)]
@@ -171,31 +163,28 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     }))
 }
 
-/// Runs `orrery recover`, which is short for `orrery region force-recover`.
-pub(super) fn recover(mut arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    arguments.splice(..1, ["region".into(), "force-recover".into()]);
-    run(arguments)
-}
-
 impl Arguments {
     /// Runs the command and returns its output.
-    fn run(mut self) -> Result<String, Failure> {
+    fn run(self) -> Result<String, Failure> {
+        self.target.run(async |connection, format| {
+            let request = self.command.request(connection)?;
+            request.send(connection, connection.dial_any().await?, format).await
+        })
+    }
+}
+
+impl Target {
+    /// Runs `command` against the cluster, within the connection's timeout.
+    pub(crate) fn run(
+        mut self,
+        command: impl AsyncFnOnce(&Connection, Format) -> Result<String, Failure>,
+    ) -> Result<String, Failure> {
         let format = Format::parse(&self.write_out)?;
-        cluster_dir::use_local_cluster(&mut self.connection, self.output.as_deref())
+        orrery_local_cluster::use_local_cluster(&mut self.connection, self.output.as_deref())
             .map_err(failed)?;
-        let connection = &self.connection;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(failed)?;
-        let req = match self.command {
-            AnyCommand::Policy(command) => command.request(connection)?,
-            AnyCommand::ForceRecover(recover) => {
-                return runtime.block_on(connection.with_timeout(recover.run(connection, format)));
-            }
-        };
-        runtime.block_on(connection.with_timeout(async {
-            let channel = connection.dial_any().await?;
-            req.send(connection, channel, format).await
-        }))
+        let output = self.connection.with_timeout(command(&self.connection, format));
+        runtime.map_err(failed)?.block_on(output)
     }
 }
 
@@ -380,11 +369,11 @@ fn with_hint(status: Status, forced: Option<bool>) -> Failure {
 }
 
 /// Converts a status to a failure. Rejections are shown without the gRPC prefix.
-fn to_failure(status: Status) -> Failure {
+pub(crate) fn to_failure(status: Status) -> Failure {
     interrupted(match status.code() {
         Code::InvalidArgument | Code::NotFound | Code::FailedPrecondition | Code::Aborted => {
             status.message().to_owned()
         }
-        _ => return base::tool::client::rpc_failure(status),
+        _ => return orrery_cli::client::rpc_failure(status),
     })
 }

@@ -7,8 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use base::tool::failure::{Failure, failed};
-use storage::Storage;
+use orrery_cli::failure::{Failure, failed};
+use orrery_storage::Storage;
 
 const PREFIX: &str = "orrery-decrypted-";
 
@@ -62,7 +62,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if !base::fs::remove_busy_dir(&self.path) {
+        if !orrery_fs::remove_busy_dir(&self.path) {
             eprintln!("Warning: failed to remove {}.", self.path.display());
         }
     }

@@ -12,14 +12,12 @@ use http::{HeaderValue, Request, Response};
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{BoxError, Service, ServiceExt};
 
-use base::proto::EtcdError;
-use base::{
-    sync::watch,
-    tool::{
-        client::{log_in, rpc_failure},
-        failure::{Failure, failed},
-    },
+use orrery_cli::{
+    client::{log_in, rpc_failure},
+    failure::{Failure, failed},
 };
+use orrery_concurrency::watch;
+use orrery_proto::EtcdError;
 
 /// Buffers each request so that it can be retried, and therefore does not support streaming
 /// requests.

@@ -13,13 +13,13 @@ use std::{ffi::OsString, fs::File, path::Path, process::ExitCode};
 
 use clap::{Args, Parser, Subcommand};
 
-use super::progress::Progress;
-use base::tool::{
+use orrery_cli::{
     Invocation,
     failure::{self, Exit, Failure, failed},
     io_message, parse,
+    progress::Progress,
 };
-use etcd_format::bbolt::Database;
+use orrery_etcd_format::bbolt::Database;
 
 /// Save, inspect and restore snapshots in etcd's file format.
 #[derive(Debug, Parser)]
@@ -63,6 +63,7 @@ pub(super) enum Offline {
 
 /// Runs the command. `args` must start with `snapshot`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    orrery_fs::permissions::restrict_umask();
     failure::finish(parse(args).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
         Invocation::Run(args) => execute(args),
@@ -95,10 +96,11 @@ fn status(files: &[String], output: &Output) -> Result<String, Failure> {
     let format = show::Format::parse(&output.write_out)?;
     let database = open(file)?;
     let mut progress = Progress::new("reading");
-    let status = etcd_format::status(&database, &mut |done, total| progress.set(done, total));
+    let status =
+        orrery_etcd_format::status(&database, &mut |done, total| progress.set(done, total));
     drop(progress);
     let status = status.map_err(|error| match error {
-        etcd_format::Error::Database(error) => {
+        orrery_etcd_format::Error::Database(error) => {
             failed(format!("snapshot file integrity check failed. 1 errors found.\n{error}"))
         }
         error => failed(error),
@@ -110,15 +112,16 @@ fn status(files: &[String], output: &Output) -> Result<String, Failure> {
 pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<String, Failure> {
     let format = show::Format::parse(&output.write_out)?;
     stat(file)?;
-    let hash = etcd_format::hash_kv(&open(file)?, revision).map_err(|error| match error {
-        etcd_format::Error::Mvcc(store::mvcc::Error::Compacted(_)) => {
-            failed("mvcc: required revision has been compacted")
-        }
-        etcd_format::Error::Mvcc(store::mvcc::Error::FutureRevision(_)) => {
-            failed("mvcc: required revision is a future revision")
-        }
-        error => failed(error),
-    })?;
+    let hash =
+        orrery_etcd_format::hash_kv(&open(file)?, revision).map_err(|error| match error {
+            orrery_etcd_format::Error::Mvcc(orrery_tables::mvcc::Error::Compacted(_)) => {
+                failed("mvcc: required revision has been compacted")
+            }
+            orrery_etcd_format::Error::Mvcc(orrery_tables::mvcc::Error::FutureRevision(_)) => {
+                failed("mvcc: required revision is a future revision")
+            }
+            error => failed(error),
+        })?;
     format.hash_kv(&hash)
 }
 

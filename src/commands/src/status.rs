@@ -14,15 +14,12 @@ use std::{
 
 use clap::{Args, Parser};
 
-use crate::cluster_dir;
-use base::{
-    health::Verdict,
-    tool::{
-        self, Format, Invocation, Output,
-        client::{Connection, duration},
-        failure::{Failure, failed},
-    },
+use orrery_cli::{
+    Format, Invocation, Output,
+    client::{Connection, duration},
+    failure::{Failure, failed},
 };
+use orrery_diagnosis::Verdict;
 
 /// Exit status if the command itself fails. 1 and 2 describe the cluster.
 const USAGE_EXIT: u8 = 3;
@@ -72,7 +69,7 @@ pub(crate) struct Target {
 impl Target {
     /// Resolves the endpoints and the credentials, and returns a runtime for the requests.
     pub(crate) fn prepare(&mut self) -> Result<tokio::runtime::Runtime, Failure> {
-        cluster_dir::use_local_cluster(&mut self.connection, self.dir.as_deref())
+        orrery_local_cluster::use_local_cluster(&mut self.connection, self.dir.as_deref())
             .map_err(failed)?;
         self.connection.login()?;
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)
@@ -81,8 +78,8 @@ impl Target {
 
 /// Runs the command. `arguments` must start with `status`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let outcome = tool::parse::<Arguments>(arguments).and_then(|parsed| match parsed {
-        Invocation::Print(text) => Ok(tool::succeed(&text)),
+    let outcome = orrery_cli::parse::<Arguments>(arguments).and_then(|parsed| match parsed {
+        Invocation::Print(text) => Ok(orrery_cli::succeed(&text)),
         Invocation::Run(arguments) => arguments.run(),
     });
     Ok(outcome.unwrap_or_else(|failure| {
@@ -114,7 +111,7 @@ impl Arguments {
                 }
                 (Format::Table, Some(_)) => screen::render(&health, self.all) + "\n",
             };
-            let is_open = tool::try_print(&text);
+            let is_open = orrery_cli::try_print(&text);
             match self.watch.filter(|_| is_open) {
                 Some(interval) => std::thread::sleep(interval),
                 None => return Ok(exit_status(health.verdict)),

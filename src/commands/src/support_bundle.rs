@@ -8,14 +8,12 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::status::{Target, collect, screen};
-use base::health::Code;
-use base::{
-    fs::{AtomicFile, IfExists},
-    tool::{
-        self, Invocation,
-        failure::{self, Failure, failed},
-    },
+use orrery_cli::{
+    Invocation,
+    failure::{self, Failure, failed},
 };
+use orrery_diagnosis::Code;
+use orrery_fs::{AtomicFile, IfExists};
 
 /// Write an archive with the cluster's status, and each member's report and metrics. It has the
 /// names and addresses of members and tenants, and the names of flags, but no value, credential or
@@ -33,7 +31,7 @@ pub(super) struct Arguments {
 
 /// Runs the command. `arguments` must start with `support-bundle`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    failure::finish(tool::parse::<Arguments>(arguments).and_then(|parsed| match parsed {
+    failure::finish(orrery_cli::parse::<Arguments>(arguments).and_then(|parsed| match parsed {
         Invocation::Print(text) => Ok(text),
         Invocation::Run(arguments) => arguments.run(),
     }))
@@ -77,7 +75,7 @@ async fn contents(target: &Target) -> Result<Vec<(String, String)>, Failure> {
     let mut files = vec![
         ("status.txt".to_owned(), screen::render(&health, true)),
         ("status.json".to_owned(), format!("{:#}\n", serde_json::json!(health))),
-        ("tool-version.txt".to_owned(), base::version::full() + "\n"),
+        ("tool-version.txt".to_owned(), orrery_cli::version::full() + "\n"),
         ("failed-endpoints.txt".to_owned(), format!("{:#?}\n", observation.failures)),
         ("migrations.txt".to_owned(), format!("{:#?}\n", observation.migrations)),
     ];

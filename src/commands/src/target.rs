@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use base::tool::{Output, client::Connection};
+use orrery_cli::{Output, client::Connection};
 
 // clap would show a doc comment as help.
 #[derive(Debug, Args)]

@@ -10,27 +10,25 @@ use serde_json::json;
 use tonic::Code;
 
 use super::history::reader::Cluster;
-use crate::{config, version};
-use base::{
-    proto::{
-        care::MemberCare,
-        health::Condition,
-        region::{
-            RegionMember, RegionsShowRequest, RegionsShowResponse, Role,
-            regions_client::RegionsClient,
-        },
-    },
-    tool::{
-        Output,
-        client::{Connection, rpc_failure},
-        failure::{Failure, failed},
-        print,
-        report::Report,
-        table::{Column, table},
-    },
-    types::Format,
+use crate::version;
+use orrery_cli::{
+    Output,
+    client::{Connection, rpc_failure},
+    failure::{Failure, failed},
+    print,
+    report::Report,
+    table::{Column, table},
 };
-use raft::PROMOTE_LAG_MAX;
+use orrery_proto::{
+    Format,
+    care::MemberCare,
+    health::Condition,
+    region::{
+        RegionMember, RegionsShowRequest, RegionsShowResponse, Role, regions_client::RegionsClient,
+    },
+};
+use orrery_raft::PROMOTE_LAG_MAX;
+use orrery_server::config;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -124,7 +122,7 @@ impl UpgradeCheck {
         for status in &self.statuses {
             let MemberCare { name, noted_format, store_format, flags, damage, backup, .. } = status;
             if Format::from_wire(*noted_format) > Format::NEWEST
-                || storage::Format::from_number((*store_format).into()).is_none()
+                || orrery_storage::Format::from_number((*store_format).into()).is_none()
             {
                 blockers.push(format!(
                     "this binary cannot open the data of {name}: written by a newer release"
@@ -251,7 +249,7 @@ impl UpgradeCheck {
             table(columns, self.restart_order().into_iter().map(row)),
             env!("CARGO_PKG_VERSION"),
             Format::NEWEST,
-            storage::Format::NEWEST as u32,
+            orrery_storage::Format::NEWEST as u32,
             list("Blockers", blockers),
             list("Notes", &self.advice()),
             self.rollback_advice()
@@ -262,7 +260,7 @@ impl UpgradeCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::encryption::EncryptionStatus;
+    use orrery_proto::encryption::EncryptionStatus;
 
     #[test]
     fn reports_blockers_restart_order_and_rollback() {

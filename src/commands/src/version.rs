@@ -5,12 +5,9 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::Parser;
 use serde_json::json;
 
-use crate::config;
-use api::grpc;
-use base::{
-    tool::{Format, Invocation, Output, failure, parse},
-    types,
-};
+use orrery_api::grpc;
+use orrery_cli::{Format, Invocation, Output, failure, parse};
+use orrery_server::config;
 
 /// Show the Orrery version and the etcd API version that it implements.
 #[derive(Debug, Parser)]
@@ -33,9 +30,9 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
 pub(super) fn json() -> serde_json::Value {
     json!({
         "version": env!("CARGO_PKG_VERSION"),
-        "commit": base::version::commit(),
+        "commit": orrery_cli::version::commit(),
         "etcdVersion": grpc::version::SERVER,
-        "commandFormat": types::Format::NEWEST.0,
-        "storeFormat": storage::Format::NEWEST as u32,
+        "commandFormat": orrery_proto::Format::NEWEST.0,
+        "storeFormat": orrery_storage::Format::NEWEST as u32,
     })
 }

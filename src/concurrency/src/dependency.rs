@@ -11,8 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::proto::care::StalledDependency;
-pub use crate::proto::care::stalled_dependency::Kind;
+use orrery_proto::care::StalledDependency;
+pub use orrery_proto::care::stalled_dependency::Kind;
 
 /// Duration of a call from which its dependency counts as stalled.
 pub const STALL_TIME: Duration = Duration::from_secs(5);

@@ -12,7 +12,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{DataDir, Error, Metadata, hex};
-use crate::{proto::etcdserverpb::Member, types::Identity};
+use orrery_proto::etcdserverpb::Member;
+use orrery_types::Identity;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InitialMember {
@@ -93,10 +94,8 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{
-        data_dir::Token,
-        types::{ClusterId, MemberId},
-    };
+    use crate::Token;
+    use orrery_types::{ClusterId, MemberId};
 
     #[test]
     fn discards_only_the_state_of_an_interrupted_bootstrap() {

@@ -18,7 +18,7 @@ use super::{
     layout::{self, ADOPTION_FILE, FILES, MEMBER_DIR, member_dir, remove_scratch},
     lock_dir, restore, write,
 };
-use crate::fs::{ignore_not_found, write_atomic};
+use orrery_fs::{ignore_not_found, write_atomic};
 
 /// Returns the directory that has the identity file of the data directory `path`: its `member`
 /// directory, or `path` itself until it is converted.

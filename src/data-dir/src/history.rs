@@ -32,7 +32,7 @@ impl DataDir {
     /// # Errors
     /// Fails if the marker cannot be removed.
     pub fn set_caught_up(&self) -> io::Result<()> {
-        crate::fs::ignore_not_found(fs::remove_file(self.member.join(CONVERTED_FILE)))
+        orrery_fs::ignore_not_found(fs::remove_file(self.member.join(CONVERTED_FILE)))
     }
 
     /// Durably increments the start counter and returns it, starting at 1. Peers remember the
@@ -99,7 +99,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::data_dir::{Token, quarantine};
+    use crate::{Token, quarantine};
 
     fn open_dir(dir: &TempDir) -> DataDir {
         DataDir::open(dir.path(), Token { value: "t", is_set: false }).unwrap()

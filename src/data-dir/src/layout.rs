@@ -14,7 +14,7 @@ use super::{
     ETCD_FILES_DIR, Error, IDENTITY_FILE, KEYS_FILE, LOST_AND_FOUND,
     history::{CONVERTED_FILE, DIVERGED_FILE, STARTS_FILE},
 };
-use crate::fs::{ignore_not_found, write_atomic};
+use orrery_fs::{ignore_not_found, write_atomic};
 
 pub(super) const MEMBER_DIR: &str = "member";
 

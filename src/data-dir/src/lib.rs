@@ -19,12 +19,10 @@ use std::{
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    encryption::Keyring,
-    permissions,
-    proto::command::Role,
-    types::{ClusterId, Format, Identity, MemberId},
-};
+use orrery_encryption::Keyring;
+use orrery_fs::permissions;
+use orrery_proto::{Format, command::Role};
+use orrery_types::{ClusterId, Identity, MemberId};
 
 pub use conversion::{convert, locate};
 pub use layout::{
@@ -385,7 +383,7 @@ impl Metadata {
 
     /// Durably marks the log directory `dir` as this member's.
     fn claim_log(&self, dir: &Path) -> io::Result<()> {
-        crate::fs::write_atomic(&dir.join(WAL_OWNER_FILE), self.wal_owner(), 0o600)
+        orrery_fs::write_atomic(&dir.join(WAL_OWNER_FILE), self.wal_owner(), 0o600)
     }
 
     fn identity(&self) -> Option<Identity> {
@@ -452,7 +450,7 @@ fn read_in(path: &Path, dir: &Path) -> Result<Option<Metadata>, Error> {
 /// Atomically replaces the identity file.
 fn write(dir: &Path, meta: &Metadata) -> io::Result<()> {
     let text = serde_json::to_string_pretty(meta)? + "\n";
-    crate::fs::write_atomic(&dir.join(IDENTITY_FILE), text, 0o600)
+    orrery_fs::write_atomic(&dir.join(IDENTITY_FILE), text, 0o600)
 }
 
 /// Makes the name of a directory durable, which may be new.

@@ -253,7 +253,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::data_dir::Token;
+    use crate::Token;
 
     const TOKEN: Token<'static> = Token { value: "t", is_set: false };
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{Error, MEMBER_FORMAT, Metadata, WITNESS_FORMAT, member_dir, read, write};
-use crate::types::Format;
+use orrery_proto::Format;
 
 /// Serializes all writes to the identity file, so that no update is lost. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::{DataDir, Error, Ids, Metadata, hex, read};
-use crate::proto::region::Recovery;
+use orrery_proto::region::Recovery;
 
 /// The cluster id and revision after recovery. Field names are on disk and must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,10 +73,8 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{
-        data_dir::Token,
-        types::{ClusterId, Identity, MemberId},
-    };
+    use crate::Token;
+    use orrery_types::{ClusterId, Identity, MemberId};
 
     const TOKEN: Token<'static> = Token { value: "etcd-cluster", is_set: false };
 

@@ -12,7 +12,7 @@ use super::{
     layout::{self, member_dir},
     state_dir, sync_parent, write,
 };
-use crate::types::Identity;
+use orrery_types::Identity;
 
 /// A file in the `member` directory, created before the first change and removed after the last.
 const MARKER: &str = "restoring";
@@ -63,7 +63,7 @@ impl RestoreDir {
         let fill = || {
             layout::create(&dir.member)?;
             write(&dir.member, &dir.meta)?;
-            crate::fs::write_atomic(&dir.member.join(super::history::STARTS_FILE), "0\n", 0o600)?;
+            orrery_fs::write_atomic(&dir.member.join(super::history::STARTS_FILE), "0\n", 0o600)?;
             sync_parent(&dir.path)?;
             DirBuilder::new().mode(0o700).create(dir.state())
         };
@@ -127,7 +127,7 @@ fn clear_interrupted(member: &Path) {
 /// remains for as long as any other file does.
 fn clear(member: &Path) -> bool {
     let remove = |entry: io::Result<fs::DirEntry>| match entry.map(|entry| entry.path()) {
-        Ok(path) if path.is_dir() => crate::fs::remove_busy_dir(&path),
+        Ok(path) if path.is_dir() => orrery_fs::remove_busy_dir(&path),
         Ok(path) => path.ends_with(MARKER) || fs::remove_file(path).is_ok(),
         Err(_) => false,
     };
@@ -150,10 +150,8 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{
-        data_dir::{DataDir, Token},
-        types::{ClusterId, MemberId},
-    };
+    use crate::{DataDir, Token};
+    use orrery_types::{ClusterId, MemberId};
 
     const IDENTITY: Identity = Identity { cluster: ClusterId(1), member: MemberId(2) };
     const TOKEN: Token<'static> = Token { value: "t", is_set: true };
@@ -214,7 +212,7 @@ mod tests {
         let tmp = TempDir::new().unwrap();
         let path = tmp.path();
         drop(DataDir::open(path, TOKEN).unwrap());
-        let aside = crate::data_dir::quarantine(path, None).unwrap();
+        let aside = crate::quarantine(path, None).unwrap();
         fs::remove_dir_all(member_dir(path)).unwrap();
         RestoreDir::begin(path, "t", IDENTITY).unwrap().finish().unwrap();
         assert!(DataDir::holds_member(path) && DataDir::exists(&aside));

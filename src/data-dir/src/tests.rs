@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, os::unix::fs::PermissionsExt};
 use tempfile::TempDir;
 
 use super::*;
-use crate::proto::region::Recovery;
+use orrery_proto::region::Recovery;
 
 const DEFAULT: Token<'static> = Token { value: "etcd-cluster", is_set: false };
 

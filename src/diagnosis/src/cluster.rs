@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::{CertificateRow, MemberRow, Observation};
-use crate::proto::{
+use orrery_proto::{
+    Format,
     command::{Labels, Role},
     diagnosis::{MemberReport, PeerLink},
     etcdserverpb::{AlarmType, Member},
     health::{Condition, MemberHealthState},
 };
-use crate::types::{Format, shell::quote};
+use orrery_types::shell::quote;
 
 /// Time after its start for which a member may catch up without being reported.
 const START_GRACE_MS: u64 = 2000;

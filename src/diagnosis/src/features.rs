@@ -14,13 +14,11 @@ use super::{
     Severity::{Note, Warning},
     cluster::Cluster,
 };
-use crate::{
-    proto::{
-        care::BackupStatus,
-        connect::{ClusterReport, Connectivity},
-    },
-    types::shell::quote,
+use orrery_proto::{
+    care::BackupStatus,
+    connect::{ClusterReport, Connectivity},
 };
+use orrery_types::shell::quote;
 
 /// Prefix quota usage, in percent, from which it is reported.
 const FULL_PERCENT: u64 = 90;

@@ -8,7 +8,7 @@ use super::{
     Severity::{Note, Warning},
     cluster::Cluster,
 };
-use crate::proto::care::history_identity::Origin;
+use orrery_proto::care::history_identity::Origin;
 
 const ADD_MEMBERS: &str = "docs/recover/disaster-recovery.md#add-the-other-members";
 

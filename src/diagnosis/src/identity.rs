@@ -7,7 +7,8 @@ use super::{
     Severity::{Critical, Note, Warning},
     cluster::Cluster,
 };
-use crate::{proto::diagnosis::MemberReport, types::shell::quote};
+use orrery_proto::diagnosis::MemberReport;
+use orrery_types::shell::quote;
 
 /// The advice for a process that has the data of another cluster.
 const REJOIN: &str = "To add it to this cluster, stop it, keep its data with \

@@ -22,7 +22,7 @@ pub use self::{
     code::Code,
     row::{CertificateRow, MemberRow},
 };
-use crate::proto::{
+use orrery_proto::{
     care::BackupStatus,
     connect::{CertificateEnd, ClusterReport},
     diagnosis::{DiagnoseResponse, MemberReport, PrefixQuotaUse},
@@ -56,7 +56,7 @@ pub struct EndpointFailure {
     /// The member that advertises the endpoint, if it was taken from the membership list.
     pub member: Option<u64>,
     pub error: String,
-    pub cause: crate::proto::diagnosis::FailureCause,
+    pub cause: orrery_proto::diagnosis::FailureCause,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -76,7 +76,7 @@ pub struct Finding {
     pub code: Code,
     pub message: String,
     /// What to do. Commands are in backquotes, and each name in them has passed
-    /// [`crate::types::shell::quote`].
+    /// [`orrery_types::shell::quote`].
     pub fix: String,
 }
 

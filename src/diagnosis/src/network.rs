@@ -8,7 +8,7 @@ use super::{
     certificates::REPLACE_CERTIFICATE,
     cluster::{Cluster, ClusterMember},
 };
-use crate::proto::{
+use orrery_proto::{
     diagnosis::{FailureCause as Cause, PeerLink},
     etcdserverpb::Member,
 };
@@ -34,59 +34,57 @@ enum Endpoint {
 /// Directed links, as pairs of member IDs.
 type Links = BTreeSet<(u64, u64)>;
 
-impl Cause {
-    /// Guesses an unspecified cause from the message. Releases up to 0.2.0 send no cause, and the
-    /// HTTP/2 library keeps only the message of an I/O error.
-    fn or_from_message(self, error: &str) -> Cause {
-        if self != Cause::Unspecified {
-            return self;
-        }
-        let has = |words: &[&str]| words.iter().any(|word| error.to_lowercase().contains(word));
-        match () {
-            () if has(&["certificate"]) && has(&["expired"]) => Cause::Expired,
-            () if has(&["tls", "certificate", "x509"]) => Cause::Tls,
-            () if has(&["lookup", "dns error", "no such host"]) => Cause::Name,
-            () if has(&["connection refused"]) => Cause::Refused,
-            () => Cause::NoResponse,
-        }
+/// Guesses an unspecified cause from the message. Releases up to 0.2.0 send no cause, and the
+/// HTTP/2 library keeps only the message of an I/O error.
+fn or_from_message(cause: Cause, error: &str) -> Cause {
+    if cause != Cause::Unspecified {
+        return cause;
     }
-
-    /// Returns whether no process has responded, so that none may be running.
-    fn is_silent(self) -> bool {
-        matches!(self, Cause::Name | Cause::Refused | Cause::NoResponse)
+    let has = |words: &[&str]| words.iter().any(|word| error.to_lowercase().contains(word));
+    match () {
+        () if has(&["certificate"]) && has(&["expired"]) => Cause::Expired,
+        () if has(&["tls", "certificate", "x509"]) => Cause::Tls,
+        () if has(&["lookup", "dns error", "no such host"]) => Cause::Name,
+        () if has(&["connection refused"]) => Cause::Refused,
+        () => Cause::NoResponse,
     }
+}
 
-    /// Returns the finding's code, what happened, and what to do.
-    pub(super) fn explain(self) -> (Code, &'static str, &'static str) {
-        match self {
-            Cause::Waiting => (Code::MemberWaiting, "waits", ""),
-            Cause::Expired => {
-                (Code::CertificateExpired, "a certificate has expired", REPLACE_CERTIFICATE)
-            }
-            Cause::Tls => (
-                Code::TlsFailed,
-                "TLS fails",
-                "Check the URL's scheme, the CAs, and the certificate's names.",
-            ),
-            Cause::Denied => (
-                Code::AccessDenied,
-                "access is denied",
-                "Authenticate with `--user root` or root's certificate.",
-            ),
-            Cause::Name => (
-                Code::NameUnresolved,
-                "its name does not resolve",
-                "Start the pod or container, or correct the DNS record.",
-            ),
-            Cause::Refused => {
-                (Code::MemberDown, "not running (connection refused)", "Start the process.")
-            }
-            Cause::NoResponse | Cause::Unspecified => (
-                Code::MemberUnresponsive,
-                "no response (paused, overloaded or cut off)",
-                "Check its process, host and network.",
-            ),
+/// Returns whether no process has responded, so that none may be running.
+fn is_silent(cause: Cause) -> bool {
+    matches!(cause: Cause, Cause::Name | Cause::Refused | Cause::NoResponse)
+}
+
+/// Returns the finding's code, what happened, and what to do.
+pub(super) fn explain(cause: Cause) -> (Code, &'static str, &'static str) {
+    match cause {
+        Cause::Waiting => (Code::MemberWaiting, "waits", ""),
+        Cause::Expired => {
+            (Code::CertificateExpired, "a certificate has expired", REPLACE_CERTIFICATE)
         }
+        Cause::Tls => (
+            Code::TlsFailed,
+            "TLS fails",
+            "Check the URL's scheme, the CAs, and the certificate's names.",
+        ),
+        Cause::Denied => (
+            Code::AccessDenied,
+            "access is denied",
+            "Authenticate with `--user root` or root's certificate.",
+        ),
+        Cause::Name => (
+            Code::NameUnresolved,
+            "its name does not resolve",
+            "Start the pod or container, or correct the DNS record.",
+        ),
+        Cause::Refused => {
+            (Code::MemberDown, "not running (connection refused)", "Start the process.")
+        }
+        Cause::NoResponse | Cause::Unspecified => (
+            Code::MemberUnresponsive,
+            "no response (paused, overloaded or cut off)",
+            "Check its process, host and network.",
+        ),
     }
 }
 
@@ -101,11 +99,11 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
 }
 
 pub(super) fn cause(failure: &EndpointFailure) -> Cause {
-    failure.cause.or_from_message(&failure.error)
+    or_from_message(failure.cause, &failure.error)
 }
 
 fn link_error(link: &PeerLink) -> (Cause, &str) {
-    (link.cause().or_from_message(&link.error), &link.error)
+    (or_from_message(link.cause(), &link.error), &link.error)
 }
 
 fn advertises(member: &Member, failure: &EndpointFailure) -> bool {
@@ -124,7 +122,7 @@ fn owner<'a>(cluster: &'a Cluster<'_>, failure: &EndpointFailure) -> Option<&'a 
 /// Returns the removed member behind a silent endpoint that no member has taken over.
 fn former_owner<'a>(cluster: &Cluster<'a>, failure: &EndpointFailure) -> Option<&'a Member> {
     let former = cluster.reference?.removed_members.iter().find(|it| advertises(it, failure))?;
-    (cause(failure).is_silent() && owner(cluster, failure).is_none()).then_some(former)
+    (is_silent(cause(failure)) && owner(cluster, failure).is_none()).then_some(former)
 }
 
 /// Returns the most informative cause and error among the attempts to reach `member`.
@@ -143,7 +141,7 @@ fn is_unreachable(cluster: &Cluster<'_>, member: &ClusterMember<'_>) -> bool {
 }
 
 fn describe(subject: &str, cause: Cause, error: &str) -> String {
-    match (cause, cause.explain().1) {
+    match (cause, explain(cause).1) {
         (Cause::Waiting, _) => format!("{subject}: {error}."),
         (Cause::Tls, what) => format!("{subject}: {what}: {error}."),
         (_, what) => format!("{subject}: {what}."),
@@ -159,14 +157,13 @@ fn unreachable(cluster: &Cluster<'_>) -> Vec<Finding> {
         groups.entry(key).or_insert((Vec::new(), error)).0.push(member);
     }
     let findings = groups.into_iter().map(|((_, cause, is_new), (group, error))| {
-        let (code, _, fix) = cause.explain();
+        let (code, _, fix) = explain(cause);
         let mut fix = fix.to_owned();
-        if cause.is_silent() && cluster.leader != 0 {
+        if is_silent(cause) && cluster.leader != 0 {
             fix += &removal(cluster, &group);
         }
         // A member that has never started may be a former one that was added again.
-        if let Some(advice) = cluster.earlier_data_advice().filter(|_| is_new && cause.is_silent())
-        {
+        if let Some(advice) = cluster.earlier_data_advice().filter(|_| is_new && is_silent(cause)) {
             fix = format!("{advice} {fix}");
         }
         Finding::new(Warning, code, describe(&cluster.describe(&group), cause, error), &fix)
@@ -223,8 +220,8 @@ fn endpoints(cluster: &Cluster<'_>) -> Vec<Finding> {
         }
         let kind = match owner {
             // An advertised URL may be meant for another network than the observer's.
-            _ if failure.member.is_some() && cause.is_silent() => Endpoint::Elsewhere,
-            None if cause.is_silent() && !cluster.members.is_empty() => Endpoint::Unlisted,
+            _ if failure.member.is_some() && is_silent(cause) => Endpoint::Elsewhere,
+            None if is_silent(cause) && !cluster.members.is_empty() => Endpoint::Unlisted,
             Some(_) | None => Endpoint::Failing,
         };
         let detail =
@@ -232,7 +229,7 @@ fn endpoints(cluster: &Cluster<'_>) -> Vec<Finding> {
         groups.entry((kind, cause, detail)).or_default().push(&failure.endpoint);
     }
     let findings = groups.into_iter().map(|((kind, cause, error), urls)| {
-        let ((code, _, fix), urls) = (cause.explain(), urls.join(", "));
+        let ((code, _, fix), urls) = (explain(cause), urls.join(", "));
         let fix = match (kind, cluster.earlier_data_advice()) {
             (Endpoint::Elsewhere, _) => {
                 let message = format!("Not reachable from here, although the members run: {urls}.");
@@ -303,7 +300,7 @@ fn broken_links(cluster: &Cluster<'_>) -> Vec<Finding> {
     let tls = broken.iter().filter_map(link).map(link_error).min();
     let tls = tls.filter(|(cause, _)| *cause <= Cause::Tls);
     let (detail, fix) =
-        tls.map_or((String::new(), fix), |(c, error)| (format!(": {error}"), c.explain().2));
+        tls.map_or((String::new(), fix), |(c, error)| (format!(": {error}"), explain(c).2));
     let mut findings = Vec::new();
     for group in take_groups(cluster, &mut broken) {
         let message =

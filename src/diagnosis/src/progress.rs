@@ -6,7 +6,7 @@ use super::{
     cluster::{Cluster, ClusterMember},
     format_age,
 };
-use crate::proto::health::Condition;
+use orrery_proto::health::Condition;
 
 /// Committed entries that a member may not have applied yet. etcd rejects writes beyond this.
 const LAG_MAX: u64 = 5000;

@@ -8,10 +8,8 @@ use super::{
     cluster::{Cluster, ClusterMember},
     format_age, network,
 };
-use crate::{
-    proto::diagnosis::{FailureCause as Cause, MemberReport},
-    types::shell::quote,
-};
+use orrery_proto::diagnosis::{FailureCause as Cause, MemberReport};
+use orrery_types::shell::quote;
 
 /// Recent leader changes that are reported as instability, as by etcd's alert.
 const LEADER_CHANGES_MAX: u64 = 4;
@@ -50,7 +48,11 @@ fn leader(cluster: &Cluster<'_>) -> Option<Finding> {
         let fix = match absent.map(|member| network::failure(cluster, member).0).min() {
             // Those voters run and have their data, so a recovery would split the cluster.
             Some(cause @ (Cause::Expired | Cause::Tls)) => {
-                format!("Other voters run, but {}. {}", cause.explain().1, cause.explain().2)
+                format!(
+                    "Other voters run, but {}. {}",
+                    network::explain(cause).1,
+                    network::explain(cause).2
+                )
             }
             _ => format!("Start the other voters. If their data is lost, {recover}."),
         };
@@ -74,9 +76,10 @@ fn no_member(cluster: &Cluster<'_>) -> Finding {
         cause => cause,
     };
     let (message, fix) = match cause {
-        Some(cause @ (Cause::Expired | Cause::Tls)) => {
-            (format!("No member can be reached: {}.", cause.explain().1), cause.explain().2)
-        }
+        Some(cause @ (Cause::Expired | Cause::Tls)) => (
+            format!("No member can be reached: {}.", network::explain(cause).1),
+            network::explain(cause).2,
+        ),
         Some(Cause::Waiting) => (
             "No member serves yet.".to_owned(),
             "The next findings say what the running processes wait for.",

@@ -8,7 +8,7 @@ use super::{
     cluster::Cluster,
     format_age,
 };
-use crate::proto::{
+use orrery_proto::{
     command::Role,
     diagnosis::{GrowthForecast, MemberReport},
     etcdserverpb::AlarmType,

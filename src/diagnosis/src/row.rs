@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::proto::{connect::CertificateEnd, diagnosis::MemberReport};
+use orrery_proto::{connect::CertificateEnd, diagnosis::MemberReport};
 
 /// A member's line in the overview. Unknown values are `None`.
 #[derive(Clone, Debug, Default, Serialize)]

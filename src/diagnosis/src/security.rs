@@ -5,7 +5,7 @@ use super::{
     Severity::{Note, Warning},
     cluster::Cluster,
 };
-use crate::proto::{diagnosis::Exposure, encryption::EncryptionStatus, etcdserverpb::Member};
+use orrery_proto::{diagnosis::Exposure, encryption::EncryptionStatus, etcdserverpb::Member};
 
 /// One kind of exposure: its code, its test, its message, and the advice.
 type Check = (Code, fn(&Exposure) -> bool, &'static str, &'static str);

@@ -3,11 +3,10 @@
 mod history;
 
 use super::*;
-use crate::proto::diagnosis::FailureCause;
-use crate::proto::{
+use orrery_proto::{
     care::MemberCare,
     command::Labels,
-    diagnosis::{ListedMember, PeerLink},
+    diagnosis::{FailureCause, ListedMember, PeerLink},
     etcdserverpb::{AlarmMember, AlarmType, Member},
     health::{Condition, MemberHealthState},
 };
@@ -247,7 +246,7 @@ fn without_probes_only_reporting_members_count() {
 
 #[test]
 fn names_what_is_open() {
-    use crate::proto::diagnosis::Exposure;
+    use orrery_proto::diagnosis::Exposure;
 
     let notes = |change: fn(u64, &mut Exposure)| {
         let mut observation = healthy();
@@ -364,7 +363,7 @@ fn names_in_commands_stay_one_word() {
 
 #[test]
 fn finds_a_leader_outside_the_write_region() {
-    use crate::proto::region::{Account, Location};
+    use orrery_proto::region::{Account, Location};
 
     let fix = |mut observation: Observation, order: [&str; 3]| {
         let location = |name: &str| Location {
@@ -385,7 +384,7 @@ fn finds_a_leader_outside_the_write_region() {
 
 #[test]
 fn finds_an_audit_log_without_auditing() {
-    use crate::proto::audit::{AuditSet, AuditStatus};
+    use orrery_proto::audit::{AuditSet, AuditStatus};
 
     let severity = |directory: &str, enabled, sequence, hash: &str| {
         let config = Some(AuditSet { enabled, ..AuditSet::default() });

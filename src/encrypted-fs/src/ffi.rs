@@ -15,7 +15,7 @@ use std::{
 use librocksdb_sys::rocksdb_env_t;
 
 use crate::header::{self, Corrupt, Header};
-use base::encryption::{FileCipher, Keyring};
+use orrery_encryption::{FileCipher, Keyring};
 
 /// A zero-filled buffer for an error message.
 type Message = [u8; 128];

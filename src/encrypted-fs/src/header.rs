@@ -1,7 +1,7 @@
 //! The header of an encrypted file: [`MAGIC`], the file's key (40 bytes), zeros, and the CRC32C of
 //! all that (4 bytes, little-endian).
 
-use base::encryption::FileKey;
+use orrery_encryption::FileKey;
 
 /// Size of the header. Offsets of the cipher include it.
 pub(crate) const HEADER_BYTES: usize = 64;

@@ -20,8 +20,8 @@ use std::{
 
 use rocksdb::{AsRawPtr, DB, Env};
 
-use base::encryption::{KeyId, Keyring};
 use header::HEADER_BYTES;
+use orrery_encryption::{KeyId, Keyring};
 
 /// What a file's header says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{DataKey, FileCipher};
-use crate::fs::ReadAt;
+use orrery_fs::ReadAt;
 
 /// Limits the copy that a write makes for encryption.
 const WRITE_BYTES_MAX: usize = 1 << 20;

@@ -7,7 +7,7 @@ use std::{
 
 use super::{Error, load, names, replay, scratch_dir, wal};
 use crate::bbolt::Database;
-use storage::Storage;
+use orrery_storage::Storage;
 
 /// Paths of an etcd data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,15 +4,15 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::Error;
-use base::types::Revision;
-use storage::Snapshot;
-use store::{
+use orrery_storage::Snapshot;
+use orrery_tables::{
     auth, lease,
     mvcc::{
         Head,
         transfer::{VersionIter, etcd_key},
     },
 };
+use orrery_types::Revision;
 
 /// Returns a digest of the store's keys, leases, users and roles.
 pub fn state_digest(snapshot: &Snapshot) -> Result<u64, Error> {

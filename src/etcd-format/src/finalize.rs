@@ -4,18 +4,15 @@
 use bytes::Bytes;
 
 use super::{Error, digest::digest, load::row_error, names};
-use base::{
-    proto::{
-        care::{HistoryIdentity, history_identity},
-        etcdserverpb::Member,
-    },
-    types::{ClusterId, LogId, Revision, SubRevision},
+use orrery_proto::{
+    care::{HistoryIdentity, history_identity},
+    etcdserverpb::Member,
 };
-use storage::{
+use orrery_storage::{
     Batch, Rows, Storage,
     tables::{MetaKey, Table},
 };
-use store::{
+use orrery_tables::{
     alarm::{Alarm, Alarms},
     membership::{MemberRow, history, table},
     mvcc::{
@@ -23,6 +20,7 @@ use store::{
         transfer::{self, RawVersion},
     },
 };
+use orrery_types::{ClusterId, LogId, Revision, SubRevision};
 
 /// Tables that belong to the old cluster: its members and migrations.
 const CLUSTER_TABLES: [Table; 4] =

@@ -7,11 +7,9 @@ use prost::Message;
 
 use super::{Error, names};
 use crate::bbolt::Database;
-use base::{
-    proto::mvccpb::KeyValue,
-    types::{Revision, SubRevision},
-};
-use store::mvcc::{HashKv, transfer::parse_etcd_key};
+use orrery_proto::mvccpb::KeyValue;
+use orrery_tables::mvcc::{HashKv, transfer::parse_etcd_key};
+use orrery_types::{Revision, SubRevision};
 
 /// The result of `etcdutl snapshot status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,7 +62,7 @@ pub fn status(database: &Database, progress: &mut dyn FnMut(u64, u64)) -> Result
 /// # Errors
 /// Fails if the revision is compacted or in the future.
 pub fn hash_kv(database: &Database, revision: i64) -> Result<HashKv, Error> {
-    use store::mvcc::Error::{Compacted, FutureRevision};
+    use orrery_tables::mvcc::Error::{Compacted, FutureRevision};
     let (compacted, _) = super::load::compact_revision(database)?;
     let newest =
         last_revision(database)?.into_iter().chain(compacted).fold(Revision::EMPTY_STORE, Ord::max);

@@ -46,7 +46,7 @@ use std::{
 
 use tempfile::TempDir;
 
-use store::mvcc;
+use orrery_tables::mvcc;
 
 pub use data_dir::{EtcdDataDir, find};
 pub use digest::state_digest;
@@ -64,7 +64,7 @@ pub enum Error {
     #[error("{0}")]
     Database(#[from] bbolt::Error),
     #[error("{0}")]
-    Storage(#[from] storage::Error),
+    Storage(#[from] orrery_storage::Error),
     #[error("{0}")]
     Mvcc(#[from] mvcc::Error),
     #[error("bucket {bucket}: {reason}")]

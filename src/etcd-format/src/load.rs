@@ -8,13 +8,10 @@ use super::{
     Bump, ClusterSpec, Error, EtcdDataDir, RestoreResult, finalize::finalize, names, replay,
 };
 use crate::bbolt::Database;
-use base::{
-    proto::{etcddisk, etcdserverpb::AlarmMember, mvccpb::KeyValue},
-    types::{LeaseId, MemberId, Revision},
-};
-use state_machine::StateMachine;
-use storage::{Batch, Location, Storage, tables::Table};
-use store::{
+use orrery_proto::{etcddisk, etcdserverpb::AlarmMember, mvccpb::KeyValue};
+use orrery_state_machine::StateMachine;
+use orrery_storage::{Batch, Location, Storage, tables::Table};
+use orrery_tables::{
     alarm::{Alarm, Alarms, Kind},
     auth,
     lease::{self, Lease},
@@ -23,6 +20,7 @@ use store::{
         transfer::{self, RawVersion, parse_etcd_key},
     },
 };
+use orrery_types::{LeaseId, MemberId, Revision};
 
 /// Bytes of rows per write batch.
 const BATCH_BYTES: usize = 4 << 20;

@@ -24,13 +24,11 @@ use super::{
     save::STRICT_VERSION,
 };
 use crate::bbolt::Database;
-use base::{
-    proto::{
-        etcddisk::{Metadata, conf_change::Type},
-        etcdserverpb::Member,
-    },
-    types::{ClusterId, Identity, MemberId, Version},
+use orrery_proto::{
+    etcddisk::{Metadata, conf_change::Type},
+    etcdserverpb::Member,
 };
+use orrery_types::{ClusterId, Identity, MemberId, Version};
 
 /// The first release that loads its members from the bucket and allows more than one learner.
 const BUCKET_SINCE: Version = Version { major: 3, minor: 6 };

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Error, EtcdDataDir, wal};
-use base::proto::etcddisk::{Entry, RaftSnapshot, SnapshotFile};
+use orrery_proto::etcddisk::{Entry, RaftSnapshot, SnapshotFile};
 
 /// A Raft snapshot and the entries after it. Without a snapshot, `entries` is the whole WAL and the
 /// other fields are empty.

@@ -5,18 +5,15 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::Error;
-use base::{
-    proto::{
-        command::{Command, command::Operation},
-        etcddisk::{Entry, InternalRaftRequest, RequestHeader},
-        etcdserverpb::{
-            AlarmRequest, LeaseGrantRequest, RequestOp, alarm_request::AlarmAction,
-            request_op::Request,
-        },
+use orrery_proto::{
+    command::{Command, command::Operation},
+    etcddisk::{Entry, InternalRaftRequest, RequestHeader},
+    etcdserverpb::{
+        AlarmRequest, LeaseGrantRequest, RequestOp, alarm_request::AlarmAction, request_op::Request,
     },
-    types::LogId,
 };
-use state_machine::{Payload, Rejection, StateMachine};
+use orrery_state_machine::{Payload, Rejection, StateMachine};
+use orrery_types::LogId;
 
 /// Minimum lease TTL at etcd's default election timeout. etcd raises shorter TTLs at apply time
 /// according to its flags, which the WAL does not record.
@@ -88,13 +85,16 @@ fn hash_password(command: &mut Command, entry: &Entry) -> Result<(), Error> {
     Ok(())
 }
 
-fn decode(entry: &Entry) -> Result<state_machine::Entry, Error> {
+fn decode(entry: &Entry) -> Result<orrery_state_machine::Entry, Error> {
     let id = LogId { term: entry.term, node: 0, index: entry.index };
     let mut command = command(entry)?;
     if let Some(command) = &mut command {
         hash_password(command, entry)?;
     }
-    Ok(state_machine::Entry { id, payload: command.map_or(Payload::Blank, Payload::Command) })
+    Ok(orrery_state_machine::Entry {
+        id,
+        payload: command.map_or(Payload::Blank, Payload::Command),
+    })
 }
 
 /// Converts an entry to a command. Returns `None` for entries that do not affect the state,

@@ -11,15 +11,12 @@ use sha2::{Digest, Sha256};
 
 use super::{Error, names};
 use crate::bbolt::Writer;
-use base::{
-    proto::{etcddisk, etcdserverpb::Member},
-    types::{SubRevision, Version},
-};
-use storage::{
+use orrery_proto::{etcddisk, etcdserverpb::Member};
+use orrery_storage::{
     Rows, Snapshot,
     tables::{MetaKey, Table},
 };
-use store::{
+use orrery_tables::{
     alarm::Alarms,
     lease,
     membership::{MemberRow, Members, Versions, table},
@@ -28,6 +25,7 @@ use store::{
         transfer::{VersionIter, etcd_key},
     },
 };
+use orrery_types::{SubRevision, Version};
 
 /// The rows of a small bucket.
 type BucketRows = Vec<(Vec<u8>, Vec<u8>)>;

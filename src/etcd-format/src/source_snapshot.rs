@@ -15,20 +15,18 @@ pub use overlap::Overlap;
 
 use super::{Error, load, names};
 use crate::bbolt::Database;
-use base::{
-    fs::ReadAt,
-    proto::{
-        connect::{CopiedRow, CopyPart, MirroredLease, MirroredUsers},
-        etcddisk,
-        mvccpb::KeyValue,
-    },
-    types::Revision,
+use orrery_fs::ReadAt;
+use orrery_proto::{
+    connect::{CopiedRow, CopyPart, MirroredLease, MirroredUsers},
+    etcddisk,
+    mvccpb::KeyValue,
 };
-use storage::Snapshot;
-use store::mvcc::{
+use orrery_storage::Snapshot;
+use orrery_tables::mvcc::{
     LiveKeys,
     transfer::{RawVersion, parse_etcd_key},
 };
+use orrery_types::Revision;
 
 /// Target size of a part, which may be exceeded by one row.
 const PART_BYTES: usize = 1 << 20;

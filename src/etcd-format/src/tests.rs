@@ -15,28 +15,26 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::bbolt::{Database, Writer};
-use base::{
-    proto::{
-        authpb::{Role, User},
-        command::{ClusterVersionSet, Command, command::Operation},
-        etcdserverpb::{
-            AuthRoleAddRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, Member,
-            PutRequest,
-        },
+use orrery_proto::{
+    authpb::{Role, User},
+    command::{ClusterVersionSet, Command, command::Operation},
+    etcdserverpb::{
+        AuthRoleAddRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, Member,
+        PutRequest,
     },
-    types::{ClusterId, LeaseId, LogId, MemberId, Revision},
 };
-use state_machine::{Entry, Payload, StateMachine};
-use storage::{
+use orrery_state_machine::{Entry, Payload, StateMachine};
+use orrery_storage::{
     Location, Rows, Snapshot, Storage,
     tables::{MetaKey, Table},
 };
-use store::{
+use orrery_tables::{
     alarm::{Alarm, Alarms, Kind},
     lease,
     membership::{self, Members},
     mvcc::{View, compaction},
 };
+use orrery_types::{ClusterId, LeaseId, LogId, MemberId, Revision};
 
 fn put(key: &str, value: &str, lease: i64) -> Operation {
     let (key, value) =

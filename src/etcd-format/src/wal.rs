@@ -16,7 +16,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::Error;
-use base::proto::etcddisk::{Entry, HardState, Record, Snapshot};
+use orrery_proto::etcddisk::{Entry, HardState, Record, Snapshot};
 
 /// The unit of atomic disk writes. A torn record has at least one all-zero sector.
 const SECTOR_BYTES: u64 = 512;

@@ -1,6 +1,8 @@
-//! File access: atomic replacement, positioned reads, pinned paths and detection of stalled disks.
+//! File access: atomic replacement, permissions, positioned reads, pinned paths and detection of
+//! stalled disks.
 
 mod atomic;
+pub mod permissions;
 mod pinned;
 pub mod stall;
 

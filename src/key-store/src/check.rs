@@ -3,7 +3,7 @@
 use tracing::{info, warn};
 
 use super::{Error, KeyList, KeyStore, MasterKey, StoredKey, file, master::WrappedKey};
-use storage::off_thread;
+use orrery_storage::off_thread;
 
 /// The result of a successful check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

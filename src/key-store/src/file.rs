@@ -10,7 +10,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{Error, master::WrappedKey};
-use base::{data_dir::KEYS_FILE, encryption::KeyId};
+use orrery_data_dir::KEYS_FILE;
+use orrery_encryption::KeyId;
 
 const FORMAT: u64 = 1;
 
@@ -79,7 +80,7 @@ pub(super) fn write(dir: &Path, list: &KeyList) -> io::Result<()> {
     if list.keys.is_empty() {
         return fs::remove_file(path).and_then(|()| File::open(dir)?.sync_all());
     }
-    base::fs::write_atomic(&path, serde_json::to_string_pretty(list)? + "\n", 0o600)
+    orrery_fs::write_atomic(&path, serde_json::to_string_pretty(list)? + "\n", 0o600)
 }
 
 pub(super) fn error(dir: &Path, reason: &impl Display) -> Error {

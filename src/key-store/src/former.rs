@@ -9,8 +9,8 @@ use std::{
 use tracing::info;
 
 use super::{Error, KeyStore, MasterKey, file};
-use base::data_dir::KEYS_FILE;
-use storage::off_thread;
+use orrery_data_dir::KEYS_FILE;
+use orrery_storage::off_thread;
 
 /// Directory levels that are searched for key lists. Far more than any release creates.
 const DEPTH_MAX: usize = 16;

@@ -16,11 +16,9 @@ use super::{
     Error,
     master::{Base64, MasterKey, Source, WrappedKey},
 };
-use base::{
-    dependency::{Dependency, Kind, single_flight::SingleFlight},
-    encryption::{DataKey, KEY_BYTES, KeyId, derive, disable_core_dumps, random_bytes},
-    small_file::{GENERATE_ADVICE, SecretFile, Weakness, is_generated},
-};
+use orrery_concurrency::dependency::{Dependency, Kind, single_flight::SingleFlight};
+use orrery_encryption::{DataKey, KEY_BYTES, KeyId, derive, disable_core_dumps, random_bytes};
+use orrery_input::small_file::{GENERATE_ADVICE, SecretFile, Weakness, is_generated};
 
 /// Anything shorter is a password rather than a key, and no key stretching is done.
 const LINE_BYTES_MIN: usize = 24;
@@ -153,7 +151,7 @@ impl KeyFile<'_> {
 
 fn read_content(path: &Path, data_dirs: &[PathBuf]) -> ReadResult {
     disable_core_dumps();
-    let secrets = SecretFile::read(path).map_err(|error| base::fs::io_message(&error))?;
+    let secrets = SecretFile::read(path).map_err(|error| orrery_fs::io_message(&error))?;
     let mut dirs = data_dirs.iter().filter_map(|dir| dir.canonicalize().ok());
     let is_beside_data = path.canonicalize().is_ok_and(|file| dirs.any(|d| file.starts_with(d)));
     Ok(Content { secrets, is_beside_data })

@@ -10,14 +10,12 @@ use super::{
     Error,
     master::{Base64, MasterKey, Source, WrappedKey},
 };
-use base::{
-    dependency::{Dependency, Kind},
-    encryption::DataKey,
-    network::dial::GrpcTarget,
-    proto::kms::{
-        DecryptRequest, EncryptRequest, StatusRequest,
-        key_management_service_client::KeyManagementServiceClient,
-    },
+use orrery_concurrency::dependency::{Dependency, Kind};
+use orrery_encryption::DataKey;
+use orrery_net::dial::GrpcTarget;
+use orrery_proto::kms::{
+    DecryptRequest, EncryptRequest, StatusRequest,
+    key_management_service_client::KeyManagementServiceClient,
 };
 
 /// Time for one call, including the connection. The plugin calls a remote service in turn.

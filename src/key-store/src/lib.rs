@@ -31,13 +31,11 @@ pub use file::{KeyList, StoredKey};
 pub use former::FormerData;
 pub use master::{CurrentKey, MasterKey, MasterKeys, Source};
 
-use base::{
-    data_dir::{KEYS_FILE, state_dir},
-    encryption::{DataKey, KeyId, Keyring, disable_core_dumps},
-    proto::mark::now_ms,
-    sync::watch,
-};
-use storage::off_thread;
+use orrery_concurrency::watch;
+use orrery_data_dir::{KEYS_FILE, state_dir};
+use orrery_encryption::{DataKey, KeyId, Keyring, disable_core_dumps};
+use orrery_proto::mark::now_ms;
+use orrery_storage::off_thread;
 
 /// Why keys are unavailable. None of these means that data is corrupt.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +56,7 @@ pub enum Error {
     #[error("encryption is off")]
     Disabled,
     #[error("{0}")]
-    Storage(#[from] storage::Error),
+    Storage(#[from] orrery_storage::Error),
 }
 
 /// The data keys of one data directory. Cheap to clone.
@@ -80,7 +78,7 @@ impl KeyStore {
     pub fn is_needed(dir: &Path, masters: &MasterKeys) -> bool {
         masters.wrap_with.is_some()
             || dir.join(KEYS_FILE).exists()
-            || storage::is_marked_encrypted(&state_dir(dir))
+            || orrery_storage::is_marked_encrypted(&state_dir(dir))
     }
 
     /// Unwraps the keys in the `member` directory `dir`, which the caller has locked. Then turns
@@ -94,7 +92,7 @@ impl KeyStore {
         for key in &list.keys {
             keyring.insert(masters.unwrap(&key.wrapped, key.id).await?);
         }
-        let mut needed = storage::key_usage(&state_dir(dir))?.into_keys().flatten();
+        let mut needed = orrery_storage::key_usage(&state_dir(dir))?.into_keys().flatten();
         if let Some(id) = needed.find(|id| !keyring.contains(*id)) {
             return Err(Error::LostKey { path: dir.join(KEYS_FILE), id });
         }

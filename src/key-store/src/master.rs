@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{Error, KeyList, key_file::KeyFile, kms::Kms};
-use base::encryption::{DataKey, KeyId};
+use orrery_encryption::{DataKey, KeyId};
 
 /// Where a master key is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

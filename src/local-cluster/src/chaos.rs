@@ -27,10 +27,8 @@ use super::{
     detached,
     wan::fault::Direction,
 };
-use base::{
-    fs::stall::SyncDelay,
-    tool::{Invocation, client::duration, parse},
-};
+use orrery_cli::{Invocation, client::duration, parse};
+use orrery_fs::stall::SyncDelay;
 
 /// Maximum duration of a fault.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -178,7 +176,7 @@ enum FaultCommand {
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let raw_args = args.clone();
     let args: Arguments = match parse(args).map_err(|err| anyhow!("chaos: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
+        Invocation::Print(text) => return Ok(orrery_cli::succeed(&text)),
         Invocation::Run(args) => args,
     };
     ensure!(

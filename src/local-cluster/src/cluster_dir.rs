@@ -257,7 +257,7 @@ impl ClusterDir {
 
     fn write_with_mode(&self, mode: u32, name: impl AsRef<Path>, text: &str) -> Result<()> {
         let path = self.path(name);
-        base::fs::write_atomic(&path, text, mode).with_context(|| path.display().to_string())
+        orrery_fs::write_atomic(&path, text, mode).with_context(|| path.display().to_string())
     }
 
     pub(crate) fn write_json(&self, name: impl AsRef<Path>, value: &impl Serialize) -> Result<()> {

@@ -11,12 +11,10 @@ use std::{
 use anyhow::{Context, bail};
 
 use super::cluster_dir::{ClusterDir, Process};
+use orrery_cli::current_exe;
 
 /// The internal subcommand that detaches a process. Not listed in `--help`.
 pub(super) const COMMAND: &str = "detached";
-
-/// Link to the running executable.
-const SELF_EXE: &str = "/proc/self/exe";
 
 /// Builds a command that starts a new session, writes its process identity to `record`, and runs
 /// this binary with `args`.
@@ -56,13 +54,6 @@ pub(super) fn logged_command(
     // Clear the environment, because inherited ETCD_* variables would act as flags.
     command.env_clear().stdout(log.try_clone()?).stderr(log);
     Ok(command)
-}
-
-/// Returns the path of this binary, which gives child processes their name. Falls back to
-/// `/proc/self/exe` if the file has been replaced, as in an upgrade.
-pub(super) fn current_exe() -> PathBuf {
-    let path = fs::read_link(SELF_EXE).ok().filter(|path| path.exists());
-    path.unwrap_or_else(|| SELF_EXE.into())
 }
 
 /// Runs the subcommand. `args` are its name, the record file, a binary and that binary's

@@ -11,10 +11,8 @@ use super::{
     sla::journal::JOURNAL,
     up::{certificate_files, compose, kubernetes},
 };
-use base::{
-    fs::ignore_not_found,
-    tool::{Invocation, parse},
-};
+use orrery_cli::{Invocation, parse};
+use orrery_fs::ignore_not_found;
 
 /// Long enough for a member to transfer leadership and flush.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,12 +37,12 @@ pub(super) struct Arguments {
 /// Runs the command. `args` must start with `down`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args: Arguments = match parse(args).map_err(|err| anyhow!("down: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
+        Invocation::Print(text) => return Ok(orrery_cli::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let output = ClusterDir::new(&args.output).context("down")?;
     let text = down(&output, args.keep_data).context("down")?;
-    Ok(base::tool::succeed(&text))
+    Ok(orrery_cli::succeed(&text))
 }
 
 pub(super) fn down(output: &ClusterDir, keep_data: bool) -> anyhow::Result<String> {

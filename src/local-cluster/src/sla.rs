@@ -32,14 +32,12 @@ use clap::{CommandFactory, Parser, parser::ValueSource};
 
 use self::{probe::Op, prober::Plan, run::History, summary::Summary};
 use super::cluster_dir::{ClusterDir, DIRECTORY};
-use base::{
-    tool::{
-        Format, Invocation,
-        client::{Connection, duration},
-        parse,
-    },
-    types::Level,
+use orrery_cli::{
+    Format, Invocation,
+    client::{Connection, duration},
+    parse,
 };
+use orrery_types::Level;
 
 /// Bounds of `--rate`. A higher rate would measure this machine rather than the cluster.
 const RATE_MAX: f64 = 1000.0;
@@ -128,7 +126,7 @@ fn levels(text: &str) -> Result<Levels, String> {
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let matches = Arguments::command().try_get_matches_from(&args);
     let mut args: Arguments = match parse(args).map_err(|err| anyhow!("sla: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
+        Invocation::Print(text) => return Ok(orrery_cli::succeed(&text)),
         Invocation::Run(args) => args,
     };
     // ETCDCTL_ENDPOINTS alone must not direct the load at another cluster.
@@ -143,7 +141,7 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
         Format::Table => terminal::table(&summary),
         Format::Json => serde_json::to_string_pretty(&summary)? + "\n",
     };
-    base::tool::print(&text);
+    orrery_cli::print(&text);
     Ok(if summary.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

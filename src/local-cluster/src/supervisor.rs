@@ -73,7 +73,7 @@ async fn supervise(binary: &OsStr, arguments: &[OsString]) -> anyhow::Result<Exi
 }
 
 fn spawn(binary: &OsStr, arguments: &[OsString]) -> anyhow::Result<Child> {
-    let mut command = Command::new(detached::current_exe());
+    let mut command = Command::new(orrery_cli::current_exe());
     command.arg(EXEC).arg(std::process::id().to_string()).arg(binary).args(arguments);
     Ok(tokio::process::Command::from(command).spawn()?)
 }

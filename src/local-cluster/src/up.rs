@@ -34,10 +34,13 @@ use super::{
     cluster_dir::{self, ClusterDir, State},
     down,
 };
-use crate::rate_limit::{self, Change};
-use base::tool::{
+use orrery_cli::{
     Invocation, parse,
     table::{Column, table},
+};
+use orrery_cli::{
+    client::Connection,
+    rate_limit::{self, Change},
 };
 
 /// Start a multi-region cluster on this machine.
@@ -197,7 +200,7 @@ impl Arguments {
 /// Runs the command. The first argument is `up`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args: Arguments = match parse(args).map_err(|err| anyhow!("up: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
+        Invocation::Print(text) => return Ok(orrery_cli::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let log = Log::start();
@@ -211,10 +214,17 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for change in &rate_limits {
-        runtime.block_on(rate_limit::apply_in(output.dir(), change)).context("up: throughput")?;
+        runtime.block_on(limit_rates(&output, change)).context("up: throughput")?;
     }
     let state = runtime.block_on(bootstrap::refresh_priorities(&output, state));
-    Ok(base::tool::succeed(&next_steps(&args.output, &state)))
+    Ok(orrery_cli::succeed(&next_steps(&args.output, &state)))
+}
+
+async fn limit_rates(output: &ClusterDir, change: &Change) -> anyhow::Result<()> {
+    let mut connection = Connection::with_defaults();
+    crate::use_local_cluster(&mut connection, Some(output.dir()))?;
+    let result = rate_limit::apply(&connection, Some(change)).await;
+    result.map(drop).map_err(|failure| anyhow!(failure.message))
 }
 
 fn up(args: &Arguments, output: &ClusterDir, log: &Log) -> anyhow::Result<State> {
@@ -377,7 +387,7 @@ async fn start(
 }
 
 fn next_steps(output: &Path, state: &State) -> String {
-    let dir = base::types::shell::quote(output);
+    let dir = orrery_types::shell::quote(output);
     let regions = state.plan.serving_regions();
     let rows = regions.iter().flat_map(|region| {
         let priority = state.plan.failover_priority(region).map(|n| n.to_string());

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use self::checks::Connections;
 use super::cluster_dir::{self, ClusterDir, State};
-use base::tool::{
+use orrery_cli::{
     Format, Invocation, parse,
     table::{Column, table},
 };
@@ -89,7 +89,7 @@ impl From<anyhow::Result<String>> for Outcome {
 /// Runs the command. The first argument is `verify`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args: Arguments = match parse(args).map_err(|err| anyhow!("verify: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
+        Invocation::Print(text) => return Ok(orrery_cli::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let output = ClusterDir::new(&args.output).context("verify")?;
@@ -102,7 +102,7 @@ pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
         Format::Json => serde_json::to_string_pretty(&report)? + "\n",
         Format::Table => report.render(&etcdctl(&args.output, &state)),
     };
-    base::tool::print(&text);
+    orrery_cli::print(&text);
     Ok(if report.is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -129,7 +129,7 @@ async fn verify(output: &ClusterDir, state: &State) -> Report {
 /// CA is passed as an environment variable so that the command also works after sourcing
 /// `_output/env`: etcdctl rejects a variable combined with its flag.
 fn etcdctl(output: &std::path::Path, state: &State) -> String {
-    let dir = base::types::shell::quote(output);
+    let dir = orrery_types::shell::quote(output);
     let first = state.plan.serving_regions().into_iter().next().unwrap_or_default();
     let endpoints = state.endpoints(&first);
     let url = endpoints.first().map(|endpoint| endpoint.url.as_str()).unwrap_or_default();

@@ -44,12 +44,9 @@ use self::{
     matrix::Matrix,
     topology::Topology,
 };
-use base::{
-    network::remove_stale_socket,
-    small_file::read_text,
-    telemetry,
-    tool::{Invocation, parse},
-};
+use orrery_cli::{Invocation, parse};
+use orrery_input::small_file::read_text;
+use orrery_net::remove_stale_socket;
 
 /// Maximum concurrent connections. Also bounds memory, since each connection buffers in two pipes.
 /// 15 members in 5 regions need a quarter of this.
@@ -81,12 +78,12 @@ pub(crate) struct Emulator {
 /// Runs the command. The first argument is `wan`.
 pub(super) fn run(args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let args: Arguments = match parse(args).map_err(|err| anyhow!("wan: {}", err.message))? {
-        Invocation::Print(text) => return Ok(base::tool::succeed(&text)),
+        Invocation::Print(text) => return Ok(orrery_cli::succeed(&text)),
         Invocation::Run(args) => args,
     };
     let topology = read(&args).context("wan")?;
     // Each connection uses 5 file descriptors.
-    base::tool::raise_fd_limit();
+    orrery_cli::raise_fd_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     runtime.block_on(serve(topology)).context("wan")?;
@@ -120,7 +117,7 @@ async fn serve(topology: Topology) -> anyhow::Result<()> {
         ("members".to_owned(), Value::from(topology.members.len())),
         ("control".to_owned(), Value::from(topology.control.display().to_string())),
     ]);
-    telemetry::log_always("info", "WAN emulator started", &fields);
+    orrery_telemetry::log_always("info", "WAN emulator started", &fields);
     tokio::select! {
         _ = stop.recv() => (),
         _ = interrupt.recv() => (),

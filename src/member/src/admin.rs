@@ -29,26 +29,25 @@ use crate::{
     admin_rpc::{AdminContext, AdminRpcError, AdminService},
     backup::{Backup, CHECK_TIMEOUT},
     clock::ClusterClock,
+    encryption::Encryption,
     integrity::Integrity,
     membership::join::JoinCoordinator,
     status::StatusHandle,
 };
-use backup::BackupStore;
-use base::{
-    dependency,
-    proto::{
-        care::{
-            AdminPeerReply, AdminPeerRequest, CareStatusRequest, HistoryRequest, HistoryResponse,
-            JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest,
-            SetMembersRequest, SetMembersResponse, admin_peer_request::Query,
-        },
-        mvccpb::KeyValue,
+use orrery_backup::BackupStore;
+use orrery_concurrency::dependency;
+use orrery_proto::{
+    care::{
+        AdminPeerReply, AdminPeerRequest, CareStatusRequest, HistoryRequest, HistoryResponse,
+        JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest, SetMembersRequest,
+        SetMembersResponse, admin_peer_request::Query,
     },
-    types::{MemberId, Revision},
+    mvccpb::KeyValue,
 };
-use node::{Auditor, Error, Freshness, encryption::Encryption, quota::Quota};
-use storage::off_thread;
-use store::{membership::history, migration};
+use orrery_requests::{Auditor, Error, Freshness, quota::Quota};
+use orrery_storage::off_thread;
+use orrery_tables::{membership::history, migration};
+use orrery_types::{MemberId, Revision};
 
 /// The admin subsystems of a member.
 pub struct Admin {
@@ -207,8 +206,9 @@ impl Admin {
         let compact_revision = view.keys().compact_rev().map_or(0, Revision::get);
         let before = Revision::from_wire(req.before);
         let kvs = off_thread(move || {
-            let with_record =
-                |kv: KeyValue| Ok((::audit::origin(view.keys().snapshot(), kv.mod_revision)?, kv));
+            let with_record = |kv: KeyValue| {
+                Ok((orrery_audit::origin(view.keys().snapshot(), kv.mod_revision)?, kv))
+            };
             let kvs = view.keys().versions(&req.key, before)?;
             kvs.into_iter().map(with_record).collect::<Result<Vec<_>, Error>>()
         });

@@ -20,16 +20,19 @@ pub use key_file::KeyFile;
 pub use options::Options;
 
 use crate::ExitReason;
-use base::{
-    proto::care::{AdminPeerReply, AdminPeerRequest, MemberCare, admin_peer_request::Query},
-    sync::watch,
-    types::{Format, Identity, MemberId},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    Format,
+    care::{AdminPeerReply, AdminPeerRequest, MemberCare, admin_peer_request::Query},
 };
-use node::{Error, Proposer, Reader, peer_rpc::request, version::format_upgrade::FormatUpgrader};
-use raft::{Formats, Raft};
-use settings::Settings;
-use storage::Storage;
-use store::membership::{Labels, Members};
+use orrery_raft::{Formats, Raft};
+use orrery_requests::{
+    Error, Proposer, Reader, peer_rpc::request, version::format_upgrade::FormatUpgrader,
+};
+use orrery_settings::Settings;
+use orrery_storage::Storage;
+use orrery_tables::membership::{Labels, Members};
+use orrery_types::{Identity, MemberId};
 
 /// Timeout for peer requests that are served from memory.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(1);

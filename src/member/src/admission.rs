@@ -19,13 +19,14 @@ pub use requests::Admissible;
 
 use std::sync::OnceLock;
 
-use base::{proto::etcdserverpb::WatchCreateRequest, types::KeyRange};
-use migration::RequestRouter;
-use node::{
+use orrery_migration::RequestRouter;
+use orrery_proto::etcdserverpb::WatchCreateRequest;
+use orrery_requests::{
     AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer,
     PresentedCredentials, Quota, RateLimiter, ReadAccess, Reader, RequiredRole,
 };
-use state_machine::{Authorizer, AuthzError, Rejection, View};
+use orrery_state_machine::{Authorizer, AuthzError, Rejection, View};
+use orrery_types::KeyRange;
 
 /// Runs the admission steps. Cheap to clone.
 #[derive(Clone)]

@@ -9,11 +9,11 @@ use tracing::{info, warn};
 
 use self::samples::Samples;
 use crate::Node;
-use base::proto::{capacity::CompactionRetention, etcdserverpb::CompactionRequest};
-use node::{Error, Freshness, leadership::leader_ticker};
-use state_machine::Rejection;
-use storage::off_thread;
-use store::membership::history;
+use orrery_proto::{capacity::CompactionRetention, etcdserverpb::CompactionRequest};
+use orrery_requests::{Error, Freshness, leadership::leader_ticker};
+use orrery_state_machine::Rejection;
+use orrery_storage::off_thread;
+use orrery_tables::membership::history;
 
 /// The amount of history to retain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

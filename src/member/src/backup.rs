@@ -20,10 +20,12 @@ use tracing::{info, warn};
 pub(crate) use status::CHECK_TIMEOUT;
 
 use crate::{admin_rpc::AdminContext, clock::ClusterClock, integrity::Integrity};
-use backup::{BackupStore, BackupTimeline, Error, ObjectName, TimelineEnd};
-use base::{panics::contain, proto::care::Mark, sync::watch, telemetry::METRICS};
-use storage::Snapshot;
-use store::membership::Role;
+use orrery_backup::{BackupStore, BackupTimeline, Error, ObjectName, TimelineEnd};
+use orrery_concurrency::{panics::contain, watch};
+use orrery_proto::care::Mark;
+use orrery_storage::Snapshot;
+use orrery_tables::membership::Role;
+use orrery_telemetry::METRICS;
 
 /// Interval between log chunks while entries are being applied.
 const TICK: Duration = Duration::from_millis(250);
@@ -171,7 +173,7 @@ impl Backup {
     /// Returns a snapshot of the store and its mark, stamped with the current time.
     fn marked_snapshot(&self) -> Result<(Snapshot, Mark), Error> {
         let snapshot = self.ctx.storage.snapshot();
-        let mark = backup::mark(&snapshot)?.expect("a leader has applied an entry");
+        let mark = orrery_backup::mark(&snapshot)?.expect("a leader has applied an entry");
         Ok((snapshot, mark.with_stamp(Some(&self.ctx.raft.clock().now()))))
     }
 

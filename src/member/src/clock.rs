@@ -13,19 +13,16 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::admin_rpc::{AdminContext, AdminRpcError, RPC_TIMEOUT};
-use base::{
-    proto::{
-        care::{
-            ClockRequest, Coverage, CoverageRequest, Mark, ResolveRequest,
-            admin_peer_request::Query,
-        },
-        mark::now_ms,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    care::{
+        ClockRequest, Coverage, CoverageRequest, Mark, ResolveRequest, admin_peer_request::Query,
     },
-    sync::watch,
-    types::MemberId,
+    mark::now_ms,
 };
-use node::{Error, Freshness};
-use store::membership::Role;
+use orrery_requests::{Error, Freshness};
+use orrery_tables::membership::Role;
+use orrery_types::MemberId;
 
 /// Maximum skew at which two clocks agree. etcd warns at the same threshold.
 const DRIFT_MAX_MS: i64 = 1000;

@@ -6,12 +6,12 @@ use futures::future::BoxFuture;
 use tokio::time::timeout;
 
 use crate::Node;
-use base::proto::{
+use orrery_proto::{
     connect::{ClusterReport, ClustersListRequest, migration_request::Action},
     diagnosis::{Depth, DiagnoseResponse, PrefixQuotaUse},
     throughput::ThroughputResponse,
 };
-use node::{Freshness, Role};
+use orrery_requests::{Freshness, Role};
 
 /// Time for the parts that ask other members.
 const TIMEOUT: Duration = Duration::from_millis(1400);

@@ -12,17 +12,15 @@ use std::{
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::{Error, Quota, uncancelled};
-use base::{
-    data_dir::{self, ADOPTED_LOG_DIR, ETCD_FILES_DIR},
-    encryption::{KeyId, KeyUsage},
-    proto::encryption::{DataKeyStatus, EncryptionStatus},
-    sync::watch,
-    telemetry::METRICS,
-};
-use key_store::{KeyCheck, KeyStore, MasterKey, Source};
-use raft_log::LogReader;
-use storage::{Storage, off_thread};
+use orrery_concurrency::watch;
+use orrery_data_dir::{ADOPTED_LOG_DIR, ETCD_FILES_DIR};
+use orrery_encryption::{KeyId, KeyUsage};
+use orrery_key_store::{KeyCheck, KeyStore, MasterKey, Source};
+use orrery_proto::encryption::{DataKeyStatus, EncryptionStatus};
+use orrery_raft_log::LogReader;
+use orrery_requests::{Error, Quota, uncancelled};
+use orrery_storage::{Storage, off_thread};
+use orrery_telemetry::METRICS;
 
 /// Pause between two rewritten files, which leaves the disk to writes.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
@@ -36,16 +34,16 @@ const KMS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The encryption tasks of a member that has data keys. Cheap to clone.
 #[derive(Clone)]
-pub struct Encryption(Arc<Inner>);
+pub(crate) struct Encryption(Arc<Inner>);
 
 /// Dependencies of [`Encryption`].
-pub struct EncryptionDeps {
-    pub keys: KeyStore,
+pub(crate) struct EncryptionDeps {
+    pub(crate) keys: KeyStore,
     /// The directory that holds the data that was set aside.
-    pub data_dir: PathBuf,
-    pub storage: Storage,
-    pub log: LogReader,
-    pub quota: Quota,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) storage: Storage,
+    pub(crate) log: LogReader,
+    pub(crate) quota: Quota,
 }
 
 struct Inner {
@@ -87,12 +85,12 @@ enum Step {
 }
 
 impl Encryption {
-    pub fn new(deps: EncryptionDeps) -> Encryption {
+    pub(crate) fn new(deps: EncryptionDeps) -> Encryption {
         Encryption(Arc::new(Inner { deps, progress: watch::Sender::new(Progress::default()) }))
     }
 
     /// Runs until it is dropped.
-    pub async fn run(&self) {
+    pub(crate) async fn run(&self) {
         tokio::join!(self.rewrite_files(), self.watch_master_key());
     }
 
@@ -100,18 +98,18 @@ impl Encryption {
     ///
     /// # Errors
     /// Fails if encryption is off, or the key cannot be wrapped or stored.
-    pub async fn rotate(&self) -> Result<KeyId, Error> {
+    pub(crate) async fn rotate(&self) -> Result<KeyId, Error> {
         let keys = self.0.deps.keys.clone();
         uncancelled(async move { keys.rotate().await.map_err(|e| Error::Refused(e.to_string())) })
             .await
     }
 
     /// Returns the status, or `None` once all files have been decrypted.
-    pub fn status(&self) -> Option<EncryptionStatus> {
+    pub(crate) fn status(&self) -> Option<EncryptionStatus> {
         let EncryptionDeps { keys, storage, log, .. } = &self.0.deps;
         let (list, progress) = (keys.list().borrow(), self.0.progress.borrow());
         let scanned = |id| progress.usage.get(&id).copied().unwrap_or(0);
-        let key = |key: &key_store::StoredKey| DataKeyStatus {
+        let key = |key: &orrery_key_store::StoredKey| DataKeyStatus {
             id: key.id.to_string(),
             is_active: list.active == Some(key.id),
             created_unix_ms: key.created_unix_ms,
@@ -121,7 +119,7 @@ impl Encryption {
                 false => storage.file_bytes() + log.bytes(),
             },
         };
-        let is_checked = |key: &key_store::StoredKey| {
+        let is_checked = |key: &orrery_key_store::StoredKey| {
             progress.check.sufficient.contains(&key.wrapped.master.to_string())
         };
         (!list.keys.is_empty()).then(|| EncryptionStatus {
@@ -200,7 +198,8 @@ impl Encryption {
     }
 
     fn scan(&self) -> anyhow::Result<KeyUsage> {
-        let mut usage = storage::key_usage(&data_dir::state_dir(self.0.deps.keys.dir()))?;
+        let mut usage =
+            orrery_storage::key_usage(&orrery_data_dir::state_dir(self.0.deps.keys.dir()))?;
         for (id, bytes) in self.0.deps.log.key_usage()? {
             *usage.entry(id).or_default() += bytes;
         }
@@ -284,14 +283,15 @@ impl Encryption {
 
 /// Returns the directories with the data of former members and of an adopted etcd.
 fn earlier_dirs(data_dir: &Path) -> Vec<PathBuf> {
-    let dirs = data_dir::former_data(data_dir).into_iter().chain([data_dir.join(ETCD_FILES_DIR)]);
+    let dirs =
+        orrery_data_dir::former_data(data_dir).into_iter().chain([data_dir.join(ETCD_FILES_DIR)]);
     dirs.filter(|dir| dir.exists()).collect()
 }
 
 /// Returns a pattern for the WAL that an adopted etcd has left in `--wal-dir`. The directory itself
 /// must not be deleted, because the member's log is in it.
 fn etcd_wal_files(member: &Path) -> Option<PathBuf> {
-    let log = fs::canonicalize(data_dir::log_dir(member)).ok()?;
+    let log = fs::canonicalize(orrery_data_dir::log_dir(member)).ok()?;
     let dir = log.parent().filter(|_| log.ends_with(ADOPTED_LOG_DIR))?;
     let is_wal = |entry: fs::DirEntry| entry.file_name().to_string_lossy().contains(".wal");
     fs::read_dir(dir).ok()?.flatten().any(is_wal).then(|| dir.join("*.wal*"))

@@ -7,7 +7,7 @@ mod scrub;
 use std::sync::Arc;
 
 use crate::admin_rpc::AdminContext;
-use base::sync::watch;
+use orrery_concurrency::watch;
 
 /// Tracks whether this member's data is corrupt or has diverged. Cheap to clone.
 #[derive(Clone)]

@@ -10,7 +10,9 @@ mod bootstrap;
 mod clock;
 mod diagnosis;
 mod election;
+mod encryption;
 mod integrity;
+mod log_retention;
 mod membership;
 mod memory;
 mod options;
@@ -29,15 +31,16 @@ pub use recovery::QuorumRecovery;
 pub use region::Regions;
 pub use status::{ServingMode, Status, StatusHandle};
 
-use base::{proto::region::Recovery, types::Identity};
-use migration::{Migrations, RequestRouter};
-use node::{
+use orrery_migration::{Migrations, RequestRouter};
+use orrery_proto::region::Recovery;
+use orrery_requests::{
     Authenticator, Downgrades, FormatUpgrader, Leases, Proposer, Quota, RateLimiter, Reader,
     SnapshotExporter,
 };
-use settings::Settings;
-use store::membership::Labels;
-use watch_hub::WatchHub;
+use orrery_settings::Settings;
+use orrery_tables::membership::Labels;
+use orrery_types::Identity;
+use orrery_watch_hub::WatchHub;
 
 /// The reason a member shut itself down.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,11 +2,11 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::Quota;
-use raft::Raft;
-use raft_log::LogReader;
-use settings::Settings;
-use storage::{SizeUnit, Storage, free_bytes, off_thread, share_of_disk};
+use orrery_raft::Raft;
+use orrery_raft_log::LogReader;
+use orrery_requests::Quota;
+use orrery_settings::Settings;
+use orrery_storage::{SizeUnit, Storage, free_bytes, off_thread, share_of_disk};
 
 /// Default interval between flush checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,22 +33,22 @@ const DISK_DIVISOR: u64 = 8;
 const FREE_DIVISOR: u64 = 2;
 
 /// Schedules store flushes and log purges.
-pub struct LogRetention {
-    pub raft: Raft,
-    pub storage: Storage,
-    pub log: LogReader,
+pub(crate) struct LogRetention {
+    pub(crate) raft: Raft,
+    pub(crate) storage: Storage,
+    pub(crate) log: LogReader,
     /// `None` if the log is not on disk.
-    pub log_dir: Option<PathBuf>,
-    pub settings: Settings,
-    pub bytes_max: u64,
+    pub(crate) log_dir: Option<PathBuf>,
+    pub(crate) settings: Settings,
+    pub(crate) bytes_max: u64,
     /// `None` for a witness, which may hold the only copy of an entry.
-    pub quota: Option<Quota>,
+    pub(crate) quota: Option<Quota>,
 }
 
 impl LogRetention {
     /// Flushes once enough entries are applied, then purges unless a member is catching up. Always
     /// purges a log that is too large.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let LogRetention { raft, storage, settings, .. } = &self;
         // Entries replayed at startup are not durable yet, so they count as unflushed.
         let mut flushed = storage.durable().map_or(0, |id| id.index);
@@ -105,7 +105,7 @@ impl LogRetention {
 }
 
 /// Returns the log size limit of a non-witness whose log is in `dir`.
-pub fn log_bytes_max(dir: Option<&PathBuf>) -> u64 {
+pub(crate) fn log_bytes_max(dir: Option<&PathBuf>) -> u64 {
     dir.map_or(LOG_BYTES_MAX, |dir| share_of_disk(dir, DISK_DIVISOR, LOG_BYTES_MAX))
 }
 

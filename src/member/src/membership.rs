@@ -15,27 +15,25 @@ pub(crate) mod reconcile;
 use std::time::{Duration, SystemTime};
 
 use crate::ExitReason;
-use base::{
-    network::PeerUrl,
-    proto::{
-        command::{MemberAdd, command::Operation},
-        etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest},
-        peer::MemberPromote,
-    },
-    sync::watch,
-    telemetry::METRICS,
-    types::{Identity, MemberId},
+use orrery_concurrency::watch;
+use orrery_net::PeerUrl;
+use orrery_proto::{
+    command::{MemberAdd, command::Operation},
+    etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest},
+    peer::MemberPromote,
 };
-use node::{
+use orrery_raft::Raft;
+use orrery_requests::{
     Error,
     peer_rpc::leader_client::LeaderClient,
     proposal::Proposer,
     read::{Freshness, Reader},
 };
-use raft::Raft;
-use settings::Settings;
-use state_machine::{Rejection, Reply};
-use store::membership::{self, Members, Role};
+use orrery_settings::Settings;
+use orrery_state_machine::{Rejection, Reply};
+use orrery_tables::membership::{self, Members, Role};
+use orrery_telemetry::METRICS;
+use orrery_types::{Identity, MemberId};
 
 /// Reads and changes the membership list. Cheap to clone.
 #[derive(Clone)]
@@ -183,7 +181,7 @@ impl Membership {
     /// # Errors
     /// Fails if the learner is not in sync, the change is rejected, or its outcome is unknown.
     pub async fn promote(&self, id: MemberId) -> Result<Vec<Member>, Error> {
-        node::observe(std::pin::pin!(self.promote_if_ready(id)), |result| match result {
+        orrery_requests::observe(std::pin::pin!(self.promote_if_ready(id)), |result| match result {
             Some(Ok(_)) => {
                 METRICS.raft.promotions.inc();
             }

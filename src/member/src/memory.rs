@@ -6,10 +6,10 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::Options;
-use base::{memory, telemetry::METRICS};
-use raft::Raft;
-use raft_log::LogReader;
-use storage::{MemoryBudget, Storage, off_thread};
+use orrery_raft::Raft;
+use orrery_raft_log::LogReader;
+use orrery_storage::{MemoryBudget, Storage, off_thread};
+use orrery_telemetry::METRICS;
 
 /// Time between adjustments while entries are applied.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ impl MemoryTuner {
     ) -> Option<MemoryTuner> {
         options.state_dir.as_ref()?;
         let bytes = options.settings.memory_budget_bytes;
-        if let Some(limit) = memory::read_limit().filter(|limit| bytes > limit / 2) {
+        if let Some(limit) = orrery_memory::read_limit().filter(|limit| bytes > limit / 2) {
             warn!(bytes, limit, "--memory-budget-bytes exceeds half of the memory limit");
         }
         let fixed = (bytes > 0).then(|| MemoryBudget::fixed(bytes));
@@ -63,10 +63,10 @@ impl MemoryTuner {
     }
 
     fn adjust(&self) {
-        let limit = memory::read_limit();
+        let limit = orrery_memory::read_limit();
         let automatic = || MemoryBudget::automatic(self.storage.sizes().on_disk, limit);
         let budget = self.fixed.unwrap_or_else(automatic);
-        memory::configure(limit, self.fixed.map(MemoryBudget::bytes));
+        orrery_memory::configure(limit, self.fixed.map(MemoryBudget::bytes));
         METRICS.disk.memory_budget.set(i64::try_from(budget.bytes()).unwrap_or(i64::MAX));
         let log_cache = usize::try_from(budget.log_cache_bytes()).unwrap_or(usize::MAX);
         self.log.resize_cache(log_cache.min(self.max_log_cache_bytes));

@@ -6,15 +6,13 @@ use crate::{
     admin, election::timing::TimingPolicy, integrity::corruption::CorruptionConfig,
     membership::peer_address::AdvertisedUrls,
 };
-use base::{
-    network::{Network, PeerUrl, Tls},
-    proto::{command::ForceNewCluster, etcdserverpb::Member},
-    types::Identity,
-};
-use node::auth;
-use raft::{Clocks, Formats, Workers};
-use settings::Settings;
-use store::membership::Labels;
+use orrery_net::{Network, PeerUrl, Tls};
+use orrery_proto::{command::ForceNewCluster, etcdserverpb::Member};
+use orrery_raft::{Clocks, Formats, Workers};
+use orrery_requests::auth;
+use orrery_settings::Settings;
+use orrery_tables::membership::Labels;
+use orrery_types::Identity;
 
 /// The configuration and dependencies needed to start a member.
 pub struct Options {
@@ -40,8 +38,8 @@ pub struct Options {
     pub credentials: auth::Options,
     pub admin: admin::Options,
     /// Location and I/O options of the Raft log.
-    pub log: raft_log::Options,
-    pub files: Arc<dyn raft_log::FileSystem>,
+    pub log: orrery_raft_log::Options,
+    pub files: Arc<dyn orrery_raft_log::FileSystem>,
     /// `None` keeps the state in memory, for tests.
     pub state_dir: Option<PathBuf>,
     /// Whether the member or a restore has written the store before, so that it cannot be new.

@@ -16,26 +16,23 @@ use futures::future::{BoxFuture, join_all};
 use tracing::info;
 
 use crate::{ExitReason, Options};
-use backup::{BackupStore, History, HistoryFilter};
-use base::{
-    proto::{
-        care::history_identity::Origin,
-        command::ForceNewCluster,
-        etcdserverpb::Member,
-        peer::LogRequest,
-        region::{BackupEnd, MemberLeft, MemberLog, Recovery, RegionsForceRecoverResponse},
-    },
-    sync::watch,
-    types::{ClusterId, LogId, MemberId},
+use orrery_backup::{BackupStore, History, HistoryFilter};
+use orrery_concurrency::watch;
+use orrery_proto::{
+    care::history_identity::Origin,
+    command::ForceNewCluster,
+    etcdserverpb::Member,
+    peer::LogRequest,
+    region::{BackupEnd, MemberLeft, MemberLog, Recovery, RegionsForceRecoverResponse},
 };
-use node::RecoveryError;
-use node::{Error, peer_rpc::request};
-use raft::{PeerError, Raft, StartError};
-use storage::Storage;
-use store::{
+use orrery_raft::{PeerError, Raft, StartError};
+use orrery_requests::{Error, RecoveryError, peer_rpc::request};
+use orrery_storage::Storage;
+use orrery_tables::{
     membership::{Members, Role, history},
     mvcc::Head,
 };
+use orrery_types::{ClusterId, LogId, MemberId};
 
 /// Amount added to the survivor's revision, to exceed any revision that clients of the lost
 /// majority can have seen. etcd's documentation recommends this value, for a week of 1,500 writes
@@ -156,7 +153,7 @@ impl QuorumRecovery {
         Ok(RegionsForceRecoverResponse {
             recovery: Some(recovery),
             epoch: members.epoch() + 1,
-            committed: log.last_index + raft::FORCED_ENTRIES,
+            committed: log.last_index + orrery_raft::FORCED_ENTRIES,
             ..report
         })
     }
@@ -186,7 +183,7 @@ impl QuorumRecovery {
                     child.map(|h| format!("history {} has replaced this one", h.identity.name()));
                 return Some(BackupEnd { index, term, revision, error: error.unwrap_or_default() });
             }
-            Ok(Err(backup::Error::NotFound(_))) => String::new(),
+            Ok(Err(orrery_backup::Error::NotFound(_))) => String::new(),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("{} did not respond within {BACKUP_TIMEOUT:?}", store.url()),
         };
@@ -287,8 +284,8 @@ pub(crate) fn force_new_cluster(
     request: &ForceNewCluster,
 ) -> Result<(), StartError> {
     let (files, log) = (options.files.clone(), options.log.clone());
-    let forced = raft::force_new_cluster(files, log, storage, request.clone())?;
-    if let Some(raft::ForceResult { committed_before, committed }) = forced {
+    let forced = orrery_raft::force_new_cluster(files, log, storage, request.clone())?;
+    if let Some(orrery_raft::ForceResult { committed_before, committed }) = forced {
         let identity = options.identity;
         info!(
             cluster_id = %identity.cluster, local_member_id = %identity.member,

@@ -11,27 +11,24 @@ use crate::{
     election::{placement::Placement, timing::wire_timing},
     membership::Membership,
 };
-use base::{
-    proto::{
-        command::{AccountSet, command::Operation},
-        peer::{
-            Campaign, FollowerStatus, MemberHealth, MemberHealthReply, RegionLead,
-            region_lead_reply::Outcome,
-        },
-        region as wire,
-        region::{
-            Force, RegionMember, RegionsConfigureRequest, RegionsFailoverRequest,
-            RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
-            RegionsShowResponse, RegionsTiming,
-        },
+use orrery_proto::{
+    command::{AccountSet, command::Operation},
+    peer::{
+        Campaign, FollowerStatus, MemberHealth, MemberHealthReply, RegionLead,
+        region_lead_reply::Outcome,
     },
-    region::{Failback, RegionPolicy, Rejection, sort_by_priority},
-    types::MemberId,
+    region::{
+        self as wire, Force, RegionMember, RegionsConfigureRequest, RegionsFailoverRequest,
+        RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
+        RegionsShowResponse, RegionsTiming,
+    },
 };
-use node::{
+use orrery_region_policy::{Failback, RegionPolicy, Rejection, sort_by_priority};
+use orrery_requests::{
     Error, Labels, PresentedCredentials, RequiredRole, peer_rpc::request, read::Freshness,
     uncancelled,
 };
+use orrery_types::MemberId;
 
 /// Maximum attempts at a change that conflicts with concurrent policy changes.
 const ATTEMPTS_MAX: usize = 5;
@@ -345,5 +342,5 @@ fn order(locations: &[wire::Location]) -> Result<Vec<String>, Error> {
 }
 
 fn rejected(rejection: Rejection) -> Error {
-    Error::Rejected(state_machine::Rejection::Region(rejection))
+    Error::Rejected(orrery_state_machine::Rejection::Region(rejection))
 }

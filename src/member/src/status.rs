@@ -3,17 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::Options;
-use base::{
-    sync::watch,
-    types::{ClusterId, Identity, MemberId, Timing},
-};
-use node::health::HealthMonitor;
-use raft::{Leadership, Raft, TermIndex, is_restored};
-use storage::{Sizes, Storage};
-use store::{
+use orrery_concurrency::watch;
+use orrery_raft::{Leadership, Raft, TermIndex, is_restored};
+use orrery_requests::health::HealthMonitor;
+use orrery_storage::{Sizes, Storage};
+use orrery_tables::{
     alarm::Alarms,
     membership::{Labels, Members, Role, Versions},
 };
+use orrery_types::{ClusterId, Identity, MemberId, Timing};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {

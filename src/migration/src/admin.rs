@@ -14,26 +14,24 @@ use super::{
     supervisor::{MigrationSupervisor, SourceMonitor},
     sync::SyncTask,
 };
-use base::{
-    panics::contain,
-    proto::{
-        command::command::Operation,
-        connect::{
-            ClusterReport, ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
-            ClustersResponse, ClustersSwitchRequest, Connection, ConnectionRemove, ConnectionSet,
-            Connectivity, MigrationReply, MigrationRequest, Stage, StageSet, Standby,
-            migration_request::Action,
-        },
-        etcdserverpb::AuthStatusRequest,
-        peer::Forwarded,
+use orrery_concurrency::panics::contain;
+use orrery_proto::{
+    Format,
+    command::command::Operation,
+    connect::{
+        ClusterReport, ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
+        ClustersResponse, ClustersSwitchRequest, Connection, ConnectionRemove, ConnectionSet,
+        Connectivity, MigrationReply, MigrationRequest, Stage, StageSet, Standby,
+        migration_request::Action,
     },
+    etcdserverpb::AuthStatusRequest,
+    peer::Forwarded,
     rate_limit::is_valid_name,
-    types::Format,
 };
-use node::Freshness;
-use source_client::{Link, SourceClient};
-use state_machine::command_info;
-use store::migration::{Connections, Rejection};
+use orrery_requests::Freshness;
+use orrery_source_client::{Link, SourceClient};
+use orrery_state_machine::command_info;
+use orrery_tables::migration::{Connections, Rejection};
 
 /// Time for which writes are sampled before the first report.
 const FIRST_SAMPLE: Duration = Duration::from_secs(1);

@@ -50,13 +50,13 @@ use super::{
     error::MigrationError,
     sync::{SyncTask, compare::Verdict},
 };
-use base::proto::{
+use orrery_proto::{
     command::command::Operation,
     connect::{Stage, StageSet},
     peer::Forwarded,
 };
-use node::Freshness;
-use source_client::Link;
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
 
 /// Maximum time for which writes are paused. Well below their request timeout.
 const FENCE_MAX: Duration = Duration::from_secs(4);

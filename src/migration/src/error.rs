@@ -2,26 +2,26 @@
 
 use std::{io, time::Duration};
 
-use node::Error;
-use state_machine::Rejection;
-use store::{migration, mvcc};
+use orrery_requests::Error;
+use orrery_state_machine::Rejection;
+use orrery_tables::{migration, mvcc};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MigrationError {
     #[error("{0}")]
-    Source(#[from] source_client::Error),
+    Source(#[from] orrery_source_client::Error),
     #[error("{0}")]
     Local(Error),
     #[error("{0}")]
     Connection(#[from] migration::Rejection),
     #[error("{0}")]
-    Panicked(#[from] base::panics::PanicError),
+    Panicked(#[from] orrery_concurrency::panics::PanicError),
     #[error("this Orrery has an alarm, and accepts no more data; see etcdctl alarm list")]
     Alarm,
     #[error("cannot receive a snapshot: {0}")]
     Disk(#[from] io::Error),
     #[error("cannot read the source's snapshot: {0}")]
-    Snapshot(#[from] etcd_format::Error),
+    Snapshot(#[from] orrery_etcd_format::Error),
     #[error("the source has sent a snapshot that is older than the copy")]
     OldSnapshot,
     /// The watch cannot deliver the missing revisions, so a snapshot copy is needed.
@@ -111,8 +111,8 @@ impl From<Error> for MigrationError {
     }
 }
 
-impl From<storage::Error> for MigrationError {
-    fn from(error: storage::Error) -> Self {
+impl From<orrery_storage::Error> for MigrationError {
+    fn from(error: orrery_storage::Error) -> Self {
         Self::Local(error.into())
     }
 }

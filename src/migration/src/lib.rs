@@ -39,15 +39,13 @@ pub use router::RequestRouter;
 pub use router::RouterDeps;
 
 use self::supervisor::MigrationSupervisor;
-use base::{
-    proto::{
-        connect::{ClustersResponse, MigrationRequest, migration_request::Action},
-        peer::{NotLeader, reply::Reply, request::Request},
-    },
-    sync::watch,
-    types::Identity,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    connect::{ClustersResponse, MigrationRequest, migration_request::Action},
+    peer::{NotLeader, reply::Reply, request::Request},
 };
-use node::{
+use orrery_raft::Raft;
+use orrery_requests::{
     Error,
     peer_rpc::leader_client::{LeaderClient, LeaderError, LeaderRetry},
     proposal::Proposer,
@@ -56,10 +54,10 @@ use node::{
     snapshot::SnapshotExporter,
     version::format_upgrade::FormatUpgrader,
 };
-use raft::Raft;
-use settings::Settings;
-use store::{membership::Members, migration::Connections};
-use watch_hub::WatchHub;
+use orrery_settings::Settings;
+use orrery_tables::{membership::Members, migration::Connections};
+use orrery_types::Identity;
+use orrery_watch_hub::WatchHub;
 
 /// Long enough for a cutover of a large store, including its comparisons.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -80,7 +78,7 @@ pub struct MigrationDeps {
     pub dir: Option<PathBuf>,
     pub rebuild: Option<RebuildConfig>,
     /// This member's `--auto-compaction-retention`.
-    pub retention: base::proto::capacity::CompactionRetention,
+    pub retention: orrery_proto::capacity::CompactionRetention,
     pub exporter: SnapshotExporter,
     pub raft: Raft,
     pub proposer: Proposer,

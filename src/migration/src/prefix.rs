@@ -16,16 +16,16 @@ use super::{
     error::MigrationError,
     sync::{SyncTask, compare::Verdict},
 };
-use base::proto::{
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::{CompactionRequest, PutRequest, RangeRequest, RangeResponse},
     mvccpb::KeyValue,
 };
-use node::{Caller, Error, Freshness};
-use source_client::Link;
-use state_machine::{COMPACTION_KEY, Rejection};
-use storage::off_thread;
-use store::{migration::prefix::bounds, mvcc};
+use orrery_requests::{Caller, Error, Freshness};
+use orrery_source_client::Link;
+use orrery_state_machine::{COMPACTION_KEY, Rejection};
+use orrery_storage::off_thread;
+use orrery_tables::{migration::prefix::bounds, mvcc};
 
 /// Interval between polls of the source.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

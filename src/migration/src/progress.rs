@@ -6,7 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
 use crate::{monitor::direct_renewals::RenewalTracker, sync::limits::ObservedLimits};
-use store::auth;
+use orrery_tables::auth;
 
 /// The state of all phases. They overlap: a follower copies again if the source has compacted.
 #[derive(Clone, Default)]

@@ -23,8 +23,8 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::sync::SyncTask;
-use base::types::MemberId;
-use key_store::KeyStore;
+use orrery_key_store::KeyStore;
+use orrery_types::MemberId;
 
 /// Time for which a divergence must persist. A spurious mismatch is rechecked within it.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);

@@ -19,17 +19,15 @@ use super::{
     error::MigrationError,
     sync::{SyncTask, leases},
 };
-use base::{
-    proto::{
-        connect::Stage,
-        etcdserverpb::{CompactionRequest, TxnResponse},
-    },
-    types::{LeaseId, Revision},
+use orrery_proto::{
+    connect::Stage,
+    etcdserverpb::{CompactionRequest, TxnResponse},
 };
-use node::Freshness;
-use source_client::Link;
-use state_machine::View;
-use storage::{no_yield_if, off_thread};
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_state_machine::View;
+use orrery_storage::{no_yield_if, off_thread};
+use orrery_types::{LeaseId, Revision};
 
 /// Time for which revisions are batched into a round, unless it fills sooner. A round's fixed cost
 /// on the source, an fsync per member, equals that of about 10 revisions.
@@ -45,7 +43,7 @@ struct RoundResult {
     applied: usize,
     lacks_lease: bool,
     /// Set if a request exceeded the source's limits.
-    too_large: Option<source_client::Error>,
+    too_large: Option<orrery_source_client::Error>,
 }
 
 /// Replicates local revisions to the source after the cutover.
@@ -215,7 +213,7 @@ impl RoundResult {
     /// Summarizes a round that started after revision `before`. Each response is paired with the
     /// last revision of its chain.
     fn new(
-        responses: Vec<Result<(TxnResponse, i64), source_client::Error>>,
+        responses: Vec<Result<(TxnResponse, i64), orrery_source_client::Error>>,
         before: i64,
     ) -> Result<RoundResult, MigrationError> {
         let (mut result, mut newest) = (RoundResult::default(), before);
@@ -247,7 +245,7 @@ impl RoundResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::ResponseHeader;
+    use orrery_proto::etcdserverpb::ResponseHeader;
 
     /// Evaluates a round after revision 10. Each pair is the revision that a chain created, if any,
     /// and the revision in its response header.

@@ -17,24 +17,22 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use base::{
-    proto::{
-        connect::{self, Stage},
-        peer::{Forwarded, ForwardedReply},
-    },
-    sync::watch,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    connect::{self, Stage},
+    peer::{Forwarded, ForwardedReply},
 };
-use node::{
+use orrery_raft::Raft;
+use orrery_requests::{
     Error,
     auth::Authenticator,
     lease::Leases,
     proposal::Proposer,
     read::{Freshness, Reader},
 };
-use raft::Raft;
-use source_client::{Link, SourceClient};
-use state_machine::Rejection;
-use store::migration::{Connections, Rejection as StandbyError};
+use orrery_source_client::{Link, SourceClient};
+use orrery_state_machine::Rejection;
+use orrery_tables::migration::{Connections, Rejection as StandbyError};
 
 /// Maximum concurrent requests that a member forwards to the source. Further requests wait.
 const INFLIGHT_MAX: u32 = 4096;
@@ -166,7 +164,7 @@ impl RequestRouter {
         let route = async {
             loop {
                 match self.try_route().await {
-                    Err(Error::Source(error @ source_client::Error::Unsent(_))) => {
+                    Err(Error::Source(error @ orrery_source_client::Error::Unsent(_))) => {
                         last_err = Some(error)
                     }
                     Ok(None) => continue,

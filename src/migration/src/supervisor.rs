@@ -20,16 +20,13 @@ use super::{
     },
     sync::{SyncTask, pace},
 };
-use base::{
-    panics::contain,
-    proto::{
-        connect::{self, ClusterReport, Connection, Connectivity},
-        etcdserverpb::WatchResponse,
-    },
-    sync::watch,
-    telemetry::METRICS,
+use orrery_concurrency::{panics::contain, watch};
+use orrery_proto::{
+    connect::{self, ClusterReport, Connection, Connectivity},
+    etcdserverpb::WatchResponse,
 };
-use source_client::SourceClient;
+use orrery_source_client::SourceClient;
+use orrery_telemetry::METRICS;
 
 /// Interval between probes of a source cluster.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -59,7 +56,7 @@ pub(super) struct SourceMonitor {
     connection: Connection,
     /// Whether the source's revisions are available locally, so that no second watch is needed.
     is_mirrored: bool,
-    pub(super) source: Result<SourceClient, source_client::Error>,
+    pub(super) source: Result<SourceClient, orrery_source_client::Error>,
     pub(super) report: watch::Sender<ClusterReport>,
     activity: Mutex<Activity>,
 }
@@ -247,12 +244,15 @@ impl SourceMonitor {
     }
 
     async fn observe_local(&self, deps: &MigrationDeps) {
-        let mut session = deps.hub.watch(source_client::watch_all(0));
+        let mut session = deps.hub.watch(orrery_source_client::watch_all(0));
         while session.next_response().await.is_ok_and(|response| self.count(&response)) {}
     }
 
-    async fn observe_source(&self, source: &SourceClient) -> Result<(), source_client::Error> {
-        let mut events = source.link().await?.watch(source_client::watch_all(0)).await?;
+    async fn observe_source(
+        &self,
+        source: &SourceClient,
+    ) -> Result<(), orrery_source_client::Error> {
+        let mut events = source.link().await?.watch(orrery_source_client::watch_all(0)).await?;
         while self.count(&events.next().await?) {}
         Ok(())
     }

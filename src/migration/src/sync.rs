@@ -24,20 +24,17 @@ use super::{
     MigrationDeps, error::MigrationError, progress::Progress, rebuild::Rebuilder,
     reverse_sync::ReverseSync,
 };
-use base::{
-    panics::contain,
-    proto::{
-        command::command::Operation,
-        connect::{self, ConnectionRemove, Mirror, SourceState, Stage, Standby, mirror::Change},
-    },
-    sync::watch,
-    types::Revision,
-};
 use follow::Follower;
-use node::{Error, Freshness};
-use source_client::{Link, SourceClient};
-use state_machine::{Rejection, View};
-use store::migration::Rejection as StandbyError;
+use orrery_concurrency::{panics::contain, watch};
+use orrery_proto::{
+    command::command::Operation,
+    connect::{self, ConnectionRemove, Mirror, SourceState, Stage, Standby, mirror::Change},
+};
+use orrery_requests::{Error, Freshness};
+use orrery_source_client::{Link, SourceClient};
+use orrery_state_machine::{Rejection, View};
+use orrery_tables::migration::Rejection as StandbyError;
+use orrery_types::Revision;
 
 type Result<T, E = MigrationError> = std::result::Result<T, E>;
 

@@ -14,8 +14,9 @@ use tonic::transport::{self, Channel, Endpoint};
 use tower::{BoxError, ServiceExt, service_fn, util::BoxCloneSyncService};
 
 use super::{Address, Network, Proxy, Sockets, Stream, tunnel};
-use crate::proto::diagnosis::FailureCause;
-use crate::{dependency::dns::lookup_host, tls::go_error};
+use orrery_concurrency::dependency::dns::lookup_host;
+use orrery_proto::diagnosis::FailureCause;
+use orrery_tls::go_error;
 
 /// A TLS configuration, or `None` for plaintext.
 pub type OptionalTls = Option<Arc<ClientConfig>>;

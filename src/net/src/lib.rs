@@ -24,7 +24,7 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream},
 };
 
-use crate::dependency::dns::lookup_host;
+use orrery_concurrency::dependency::dns::lookup_host;
 
 pub use listen::listen;
 pub use proxy_env::{Proxies, Proxy};
@@ -161,8 +161,8 @@ pub struct Tls {
 
 impl Tls {
     /// Returns when a connection in this state must end, if ever.
-    pub fn expiry(&self, connection: &rustls::CommonState) -> Option<crate::tls::Expiry> {
-        self.closes_at_expiry.then(|| crate::tls::Expiry::of_peer(connection))?
+    pub fn expiry(&self, connection: &rustls::CommonState) -> Option<orrery_tls::Expiry> {
+        self.closes_at_expiry.then(|| orrery_tls::Expiry::of_peer(connection))?
     }
 }
 
@@ -197,7 +197,7 @@ async fn bind(address: &Address, reuse_port: bool) -> io::Result<Box<dyn Listene
         Address::Unix(path) => {
             remove_stale_socket(path).await?;
             let listener = UnixListener::bind(path)?;
-            crate::permissions::unrestrict(path)?;
+            orrery_fs::permissions::unrestrict(path)?;
             return Ok(Box::new(UnixSocket { listener, path: path.clone() }));
         }
     };
@@ -319,7 +319,7 @@ pub async fn remove_stale_socket(path: &Path) -> io::Result<()> {
 pub fn describe(error: &io::Error) -> String {
     error
         .raw_os_error()
-        .map_or_else(|| crate::tls::go_error(error), |_| crate::fs::io_message(error))
+        .map_or_else(|| orrery_tls::go_error(error), |_| orrery_fs::io_message(error))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt;
 use super::{
     Address, Listener, Network, PeerUrl, Proxies, Proxy, Stream, TunedSockets, describe, http_head,
 };
-use crate::proto::diagnosis::FailureCause;
+use orrery_proto::diagnosis::FailureCause;
 
 /// Maximum size of a proxy's response. Typical responses are a few hundred bytes; Go allows 10 MB.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;

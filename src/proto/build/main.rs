@@ -10,7 +10,7 @@ use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 use self::servers::WithServers;
 
-/// Relative to `src/base`, the crate that uses this build script.
+/// Relative to the crate.
 const PROTO: &str = "../../proto";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -83,15 +83,14 @@ fn compile_services(files: FileDescriptorSet) -> std::io::Result<()> {
     for name in ["Budgets", "Database", "Container", "Limit"] {
         config.type_attribute(format!(".orrery.{name}"), serde_attrs);
     }
-    let clients =
-        tonic_prost_build::configure().build_server(false).codec_path("crate::proto::Codec");
+    let clients = tonic_prost_build::configure().build_server(false).codec_path("crate::Codec");
     config
         .service_generator(Box::new(WithServers(clients.service_generator())))
         .bytes(["."])
         // An event fans out to many watchers, so it is shared and encoded once.
-        .extern_path(".mvccpb.Event", "crate::proto::SharedEvent")
-        .extern_path(".mvccpb", "crate::proto::mvccpb")
-        .extern_path(".authpb", "crate::proto::authpb")
+        .extern_path(".mvccpb.Event", "crate::SharedEvent")
+        .extern_path(".mvccpb", "crate::mvccpb")
+        .extern_path(".authpb", "crate::authpb")
         // Box large, rare fields to keep the frequently moved messages small.
         .boxed(".orrery.Command.operation.connection_set")
         .boxed(".orrery.Command.stamp")
@@ -103,7 +102,7 @@ fn compile_services(files: FileDescriptorSet) -> std::io::Result<()> {
         .boxed(".orrery.peer.Reply.reply.care")
         .field_attribute(
             ".orrery.Limit.bytes",
-            "#[serde(deserialize_with = \"crate::size::deserialize\")]",
+            "#[serde(deserialize_with = \"orrery_input::size::deserialize\")]",
         )
         // `Source` contains credentials.
         .skip_debug([".orrery.Source"])

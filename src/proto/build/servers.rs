@@ -1,5 +1,5 @@
 //! Generates the server side of each service: a trait for its handlers, and a function that lists
-//! them as methods for `base::proto::server`.
+//! them as methods for `orrery_proto::server`.
 //!
 //! tonic's generator compiles its whole request handling again for each method. Its traits also use
 //! `async_trait`, whose lifetime bounds disable rustc's cache of `Send` proofs
@@ -26,7 +26,7 @@ fn server_module(service: &Service) -> String {
     format!(
         "pub mod {module}_server {{
             use std::sync::Arc;
-            use crate::proto::server::{{Method, RpcResult}};
+            use crate::server::{{Method, RpcResult}};
 
             /// The handlers of the service `{package}.{proto_name}`.
             pub trait {name}: Send + Sync + 'static {{ {handlers} }}

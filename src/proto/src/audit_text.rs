@@ -8,7 +8,7 @@ use super::{
     audit::{AuditRecord, Origin},
     mark::format_time,
 };
-use crate::types::MemberId;
+use orrery_types::MemberId;
 
 impl super::audit::AuditStatus {
     /// Returns whether the member has a log, although its history has never been audited.

@@ -8,7 +8,7 @@ use super::{
     mark::format_time,
     region::{RegionMember, Role},
 };
-use crate::types::MemberId;
+use orrery_types::MemberId;
 
 /// Backup lag above which a problem is reported.
 const LAG_MAX_MS: u64 = 10_000;

@@ -114,7 +114,7 @@ fn is_bridged(earlier: &[Mark], later: &[Mark]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::care::Clock;
+    use crate::care::Clock;
 
     /// Parses one token per entry: a process letter, the second, a `'` per clock step, and `?` for
     /// an unconfirmed clock. An uppercase letter is the term of an earlier release's mark.

@@ -9,8 +9,10 @@ mod coverage;
 mod encryption_state;
 mod etcd_error;
 mod failure_cause;
+mod format;
 pub mod mark;
 mod migration;
+pub mod rate_limit;
 mod read_mode_name;
 mod role;
 pub mod server;
@@ -19,6 +21,7 @@ mod shared_event;
 
 pub use codec::{Codec, RawCodec};
 pub use etcd_error::EtcdError;
+pub use format::Format;
 pub use shared_event::SharedEvent;
 
 /// The descriptors of the client API: an encoded `google.protobuf.FileDescriptorSet`.

@@ -5,7 +5,7 @@ use std::{fmt, time::SystemTime};
 use chrono::DateTime;
 
 use super::care::{Clock, Mark, Stamp};
-use crate::types::LogId;
+use orrery_types::LogId;
 
 impl Mark {
     /// Creates a mark with only a log id.

@@ -4,7 +4,7 @@ pub mod cost;
 
 use std::collections::BTreeSet;
 
-use crate::proto::throughput::{Budgets, BudgetsSet, Container, Limit, ThroughputResponse};
+use crate::throughput::{Budgets, BudgetsSet, Container, Limit, ThroughputResponse};
 
 /// The database and container of the default tenant, which gets all unmatched requests.
 pub const DEFAULT_DATABASE: &str = "EtcdDB";

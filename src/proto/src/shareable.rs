@@ -58,7 +58,7 @@ impl StandbyReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::connect::{HotKey, KindOfKeys};
+    use crate::connect::{HotKey, KindOfKeys};
 
     #[test]
     fn keeps_the_problems_and_drops_their_keys() {

@@ -14,7 +14,7 @@ use prost::{
 };
 
 use super::mvccpb::Event;
-use crate::memory::EventMemory;
+use orrery_memory::EventMemory;
 
 /// A reference-counted [`Event`] with a cached encoding.
 ///
@@ -119,7 +119,7 @@ impl Message for SharedEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::mvccpb::{KeyValue, event::EventType};
+    use crate::mvccpb::{KeyValue, event::EventType};
 
     #[test]
     fn encodes_like_plain_event() {

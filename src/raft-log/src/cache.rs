@@ -131,7 +131,7 @@ mod tests {
 
     use super::*;
     use crate::EntryKind;
-    use base::types::LogId;
+    use orrery_types::LogId;
 
     fn entries(term: u64, indexes: Range<u64>) -> Vec<Entry> {
         let id = |index| LogId { term, node: 1, index };

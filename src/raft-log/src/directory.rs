@@ -9,7 +9,7 @@ use super::{
     rewrite,
     segment::{self, ActiveSegment, HEADER_BYTES, Header, Position, Segment},
 };
-use base::encryption::{KeyId, Keyring};
+use orrery_encryption::{KeyId, Keyring};
 
 /// Minimum number of preallocated spare files. A spare lets a new segment start without waiting for
 /// allocation, and on a full disk, which leaves time to raise an alarm.

@@ -63,10 +63,8 @@ pub use crate::fs::{
     pinned::PinnedFs,
     stall::StallFs,
 };
-use base::{
-    encryption::{Keyring, UnknownKey},
-    types::{LogId, Vote},
-};
+use orrery_encryption::{Keyring, UnknownKey};
+use orrery_types::{LogId, Vote};
 
 /// The type of an entry's payload. The values are part of the disk and wire formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

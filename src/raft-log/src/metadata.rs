@@ -3,7 +3,7 @@
 //! The log handle, the writer and recovery each apply these rules to their own copy.
 
 use super::{Entry, State, record::ENTRY_BYTES_MAX};
-use base::types::LogId;
+use orrery_types::LogId;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogMetadata {

@@ -15,7 +15,7 @@ use bytes::{Buf, BufMut, Bytes};
 use crc32c::{crc32c, crc32c_append};
 
 use super::{Entry, EntryKind};
-use base::types::{LogId, Vote};
+use orrery_types::{LogId, Vote};
 
 /// Size of the header that precedes the payload.
 pub const RECORD_HEADER_BYTES: usize = 16;

@@ -381,7 +381,7 @@ mod tests {
 
     use super::*;
     use crate::{Entry, EntryKind, FaultyFs, Log, Options, State, record::SyncMark, segment};
-    use base::types::{LogId, Vote};
+    use orrery_types::{LogId, Vote};
 
     /// Generates numbers biased towards boundary values.
     fn number() -> impl Strategy<Value = u64> {

@@ -18,7 +18,7 @@ use super::{
     segment::{HEADER_BYTES, Header, Segment},
     state::stopped_error,
 };
-use base::encryption::{KeyUsage, Keyring};
+use orrery_encryption::{KeyUsage, Keyring};
 
 const COPY_EXTENSION: &str = "copy";
 

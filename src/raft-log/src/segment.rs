@@ -14,7 +14,7 @@ use super::{
     metadata::LogMetadata,
     record::{self, MARK_BYTES, Malformed, Record, SyncMark},
 };
-use base::encryption::{FileCipher, FileKey, KeyId};
+use orrery_encryption::{FileCipher, FileKey, KeyId};
 
 /// One sector, so that the header is written atomically.
 pub const HEADER_BYTES: usize = 512;
@@ -263,7 +263,7 @@ impl ActiveSegment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::types::{LogId, Vote};
+    use orrery_types::{LogId, Vote};
 
     fn header() -> Header {
         let id = |index| Some(LogId { term: 4, node: 2, index });

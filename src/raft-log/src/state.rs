@@ -20,7 +20,7 @@ use super::{
     rewrite::{Rekey, Rewriter},
     segment::Segment,
 };
-use base::types::{LogId, Vote};
+use orrery_types::{LogId, Vote};
 
 /// Shared by all `Log` clones. Dropping it shuts the writer down.
 pub(super) struct Handle(pub Arc<LogCore>);

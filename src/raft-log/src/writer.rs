@@ -12,7 +12,7 @@ use super::{
     segment::{ActiveSegment, Segment},
     state::{IndexUpdate, LogCore, Request, Work},
 };
-use base::types::LogId;
+use orrery_types::LogId;
 
 /// Maximum bytes per fdatasync. A larger batch would only delay its first requests.
 const WRITE_BYTES_MAX: usize = 16 << 20;

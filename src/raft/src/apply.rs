@@ -53,17 +53,18 @@ use super::{
     applied::ApplyProgress, formats::Formats, metrics::ApplyTimer, time_index::EntryTime,
     traces::EntryTraces,
 };
-use base::{
-    proto::command::{Command, command::Operation},
-    telemetry::METRICS,
-    types::{Format, LogId, MemberId, Revision},
+use orrery_proto::{
+    Format,
+    command::{Command, command::Operation},
 };
-use raft_log::Log;
-use settings::Settings;
-use state_machine::{AuthCache, Payload, StateMachine};
-use storage::{Position, Storage};
-use store::membership;
-use watch_hub::{Batch, WatchHub};
+use orrery_raft_log::Log;
+use orrery_settings::Settings;
+use orrery_state_machine::{AuthCache, Payload, StateMachine};
+use orrery_storage::{Position, Storage};
+use orrery_tables::membership;
+use orrery_telemetry::METRICS;
+use orrery_types::{LogId, MemberId, Revision};
+use orrery_watch_hub::{Batch, WatchHub};
 
 /// Maximum command bytes per write, which bounds the memory of a batch.
 const BATCH_BYTES_MAX: usize = 8 << 20;
@@ -73,7 +74,7 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 pub struct Outcome {
     pub id: LogId,
     pub kind: EntryType,
-    pub applied: state_machine::ApplyResult,
+    pub applied: orrery_state_machine::ApplyResult,
 }
 
 /// The type of an applied entry.
@@ -130,8 +131,8 @@ pub(crate) enum GapPolicy {
 }
 
 enum Job {
-    Apply(Vec<state_machine::Entry>, oneshot::Sender<io::Result<()>>),
-    Install(storage::Import, Position, oneshot::Sender<io::Result<()>>),
+    Apply(Vec<orrery_state_machine::Entry>, oneshot::Sender<io::Result<()>>),
+    Install(orrery_storage::Import, Position, oneshot::Sender<io::Result<()>>),
     Position(oneshot::Sender<Position>),
 }
 
@@ -161,7 +162,7 @@ impl Applier {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    fn load_terms(&self) -> Result<(), storage::Error> {
+    fn load_terms(&self) -> Result<(), orrery_storage::Error> {
         let terms = self.applied.terms();
         terms.raise_min(membership::table::min_term(&self.storage.snapshot())?);
         let term = self.machine.position().applied.map_or(0, |id| id.term);
@@ -189,7 +190,7 @@ impl Applier {
         lock().applied.close();
     }
 
-    fn apply(&mut self, entries: Vec<state_machine::Entry>) -> io::Result<()> {
+    fn apply(&mut self, entries: Vec<orrery_state_machine::Entry>) -> io::Result<()> {
         let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(()) };
         if self.gaps == GapPolicy::Reject {
             check_contiguous(self.machine.position().applied, &entries)?;
@@ -233,7 +234,7 @@ impl Applier {
     /// Publishes the events of each revision. If the revision advanced without events, as in a
     /// forced recovery, resets the hub so that watchers consult the store and detect any
     /// compaction.
-    fn publish_events(&self, applied: &mut [state_machine::ApplyResult]) {
+    fn publish_events(&self, applied: &mut [orrery_state_machine::ApplyResult]) {
         let mut batches = Vec::new();
         let mut head = self.hub.head();
         for applied in applied {
@@ -277,7 +278,7 @@ impl Applier {
         }
     }
 
-    fn install(&mut self, import: storage::Import, position: &Position) -> io::Result<()> {
+    fn install(&mut self, import: orrery_storage::Import, position: &Position) -> io::Result<()> {
         let Some(id) = position.applied else {
             return Err(io::Error::other("snapshot has no last log id"));
         };
@@ -307,17 +308,20 @@ impl Applier {
 
 /// Failpoint predicate. In test builds, `FAILPOINTS=apply-stalled=sleep(MS)` simulates a RocksDB
 /// write stall in each batch that puts the key `stall-apply`.
-fn simulates_stall(entries: &[state_machine::Entry]) -> bool {
+fn simulates_stall(entries: &[orrery_state_machine::Entry]) -> bool {
     fail::has_failpoints()
         && entries.iter().any(|entry| {
-            use base::proto::command::command::Operation::Put;
+            use orrery_proto::command::command::Operation::Put;
             matches!(&entry.payload, Payload::Command(Command { operation: Some(Put(put)), .. })
                 if put.key == "stall-apply")
         })
 }
 
 /// Fails unless `entries` are consecutive and directly follow `applied` (invariant 1).
-fn check_contiguous(applied: Option<LogId>, entries: &[state_machine::Entry]) -> io::Result<()> {
+fn check_contiguous(
+    applied: Option<LogId>,
+    entries: &[orrery_state_machine::Entry],
+) -> io::Result<()> {
     let mut prev = applied.map(|id| id.index);
     for entry in entries {
         if prev.is_some_and(|prev| entry.id.index != prev + 1) {
@@ -329,14 +333,14 @@ fn check_contiguous(applied: Option<LogId>, entries: &[state_machine::Entry]) ->
     Ok(())
 }
 
-fn is_closed_timestamp(entry: &state_machine::Entry) -> bool {
+fn is_closed_timestamp(entry: &orrery_state_machine::Entry) -> bool {
     matches!(
         entry.payload,
         Payload::Command(Command { operation: Some(Operation::ClosedTimestamp(_)), .. })
     )
 }
 
-fn entry_time(entry: &state_machine::Entry) -> EntryTime {
+fn entry_time(entry: &orrery_state_machine::Entry) -> EntryTime {
     match &entry.payload {
         Payload::Command(command) if is_closed_timestamp(entry) => {
             EntryTime::Idle(command.stamp.clone())
@@ -346,7 +350,7 @@ fn entry_time(entry: &state_machine::Entry) -> EntryTime {
     }
 }
 
-fn entry_type(entry: &state_machine::Entry) -> EntryType {
+fn entry_type(entry: &orrery_state_machine::Entry) -> EntryType {
     match &entry.payload {
         Payload::Blank => EntryType::Blank,
         Payload::Membership(_) => EntryType::Membership,
@@ -359,7 +363,7 @@ fn entry_type(entry: &state_machine::Entry) -> EntryType {
 }
 
 /// Moves the events of an applied entry into a watch batch, if there are any.
-fn watch_batch(applied: &mut state_machine::ApplyResult) -> Option<Batch> {
+fn watch_batch(applied: &mut orrery_state_machine::ApplyResult) -> Option<Batch> {
     if applied.events.is_empty() {
         return None;
     }
@@ -369,21 +373,24 @@ fn watch_batch(applied: &mut state_machine::ApplyResult) -> Option<Batch> {
 }
 
 /// Returns whether applying `entry` may change users, roles or whether authentication is enabled.
-pub fn changes_access(entry: &state_machine::Entry) -> bool {
+pub fn changes_access(entry: &orrery_state_machine::Entry) -> bool {
     fail::fail_point!("access-change-not-synced", |_| false);
     let Payload::Command(command) = &entry.payload else { return false };
     let operation = command.operation.as_ref();
-    operation.is_some_and(|operation| state_machine::command_info(operation).changes_access)
+    operation.is_some_and(|operation| orrery_state_machine::command_info(operation).changes_access)
 }
 
-pub fn decode_entry(entry: raft_log::Entry, formats: &Formats) -> io::Result<state_machine::Entry> {
-    use raft_log::EntryKind;
+pub fn decode_entry(
+    entry: orrery_raft_log::Entry,
+    formats: &Formats,
+) -> io::Result<orrery_state_machine::Entry> {
+    use orrery_raft_log::EntryKind;
     let payload = match entry.kind {
         EntryKind::Blank => Payload::Blank,
         EntryKind::Membership => Payload::Membership(entry.payload),
         EntryKind::Command => Payload::Command(decode_command(entry.payload, formats)?),
     };
-    Ok(state_machine::Entry { id: entry.id, payload })
+    Ok(orrery_state_machine::Entry { id: entry.id, payload })
 }
 
 /// Decodes a command. An unknown operation or format is an error: other members apply the command,

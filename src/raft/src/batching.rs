@@ -25,7 +25,8 @@ use tokio::{
 
 use self::pacer::Pacer;
 use super::{ProposeError, Raft};
-use base::{proto::read_mode::ReadMode, types::TraceContext};
+use orrery_proto::read_mode::ReadMode;
+use orrery_types::TraceContext;
 
 type Outcomes = Vec<Result<(), ProposeError>>;
 

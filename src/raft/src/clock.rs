@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use base::proto::{
+use orrery_proto::{
     care::{Clock, Stamp},
     mark::now_ms,
 };

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-use base::types::Timing;
-use settings::Settings;
+use orrery_settings::Settings;
+use orrery_types::Timing;
 
 /// Returns how long a follower must be without leader contact before it may campaign.
 ///

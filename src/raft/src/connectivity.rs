@@ -5,7 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Raft, transport::LinkState};
-use base::{network::PeerUrl, proto::peer, types::MemberId};
+use orrery_net::PeerUrl;
+use orrery_proto::peer;
+use orrery_types::MemberId;
 
 impl Raft {
     /// Sends a request, and returns `None` if the peer does not answer within an election timeout

@@ -4,7 +4,7 @@
 //! same state. Operators can break both assumptions by reverting a disk to an earlier copy, or by
 //! restoring members from different snapshots. openraft does not check for this.
 
-use base::types::{LogId, MemberId, Vote};
+use orrery_types::{LogId, MemberId, Vote};
 
 /// The reason this member must stop participating in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -15,16 +15,14 @@ use super::{
     StartError,
     type_config::{OpenMembership, encode_membership},
 };
-use base::{
-    proto::{
-        care::Stamp,
-        command::{Command, ForceNewCluster, command::Operation},
-        mark::now_ms,
-    },
-    types::{LogId, MemberId, Vote},
+use orrery_proto::{
+    care::Stamp,
+    command::{Command, ForceNewCluster, command::Operation},
+    mark::now_ms,
 };
-use raft_log::{Entry, EntryKind, Log};
-use storage::Storage;
+use orrery_raft_log::{Entry, EntryKind, Log};
+use orrery_storage::Storage;
+use orrery_types::{LogId, MemberId, Vote};
 
 /// The result of [`force_new_cluster`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,8 +42,8 @@ pub const FORCED_ENTRIES: u64 = 2;
 /// # Errors
 /// Fails if the log cannot be read or written.
 pub fn force_new_cluster(
-    files: Arc<dyn raft_log::FileSystem>,
-    options: raft_log::Options,
+    files: Arc<dyn orrery_raft_log::FileSystem>,
+    options: orrery_raft_log::Options,
     storage: &Storage,
     request: ForceNewCluster,
 ) -> Result<Option<ForceResult>, StartError> {
@@ -113,13 +111,13 @@ mod tests {
 
     use super::*;
     use crate::type_config::decode_membership;
-    use base::proto::etcdserverpb::Member;
-    use raft_log::{FaultyFs, State};
-    use storage::Location;
+    use orrery_proto::etcdserverpb::Member;
+    use orrery_raft_log::{FaultyFs, State};
+    use orrery_storage::Location;
 
-    fn options() -> raft_log::Options {
+    fn options() -> orrery_raft_log::Options {
         let dir = PathBuf::from("/log");
-        raft_log::Options::new(dir, 4096, 0)
+        orrery_raft_log::Options::new(dir, 4096, 0)
     }
 
     fn force(files: &FaultyFs, storage: &Storage) -> Option<ForceResult> {

@@ -8,8 +8,8 @@ use std::{
     },
 };
 
-use base::types::Format;
-use storage::off_thread;
+use orrery_proto::Format;
+use orrery_storage::off_thread;
 
 /// Durably records that the data directory may contain data of a format, so that binaries without
 /// that format refuse to open it.

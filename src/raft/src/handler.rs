@@ -11,12 +11,10 @@ use super::{
     message::{AppendReply, RemoteError, Reply, Request, SnapshotReply},
     transport::{AppendRequests, Handler, IncomingSnapshot},
 };
-use base::{
-    proto::etcdserverpb::Member,
-    sync::watch,
-    types::{ClusterId, MemberId},
-};
-use store::membership::{Members, Versions};
+use orrery_concurrency::watch;
+use orrery_proto::etcdserverpb::Member;
+use orrery_tables::membership::{Members, Versions};
+use orrery_types::{ClusterId, MemberId};
 
 /// Handles an encoded non-Raft request.
 pub(crate) type CallHandler =

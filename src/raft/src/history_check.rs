@@ -25,12 +25,10 @@ use super::{
     divergence::{self, Divergence},
     message::{AppendRequest, RemoteError},
 };
-use base::{
-    proto::peer::{History, ProcessStart, reply, request},
-    sync::watch,
-    types::{LogId, MemberId, Vote},
-};
-use raft_log::LogReader;
+use orrery_concurrency::watch;
+use orrery_proto::peer::{History, ProcessStart, reply, request};
+use orrery_raft_log::LogReader;
+use orrery_types::{LogId, MemberId, Vote};
 
 /// Timeout for the exchange on a new connection.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);

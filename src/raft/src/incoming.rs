@@ -22,8 +22,9 @@ use super::{
         vote_from_open, vote_to_open,
     },
 };
-use base::{telemetry::METRICS, types::MemberId};
-use storage::{Position, Storage};
+use orrery_storage::{Position, Storage};
+use orrery_telemetry::METRICS;
+use orrery_types::MemberId;
 
 /// Handles incoming Raft messages. Cheap to clone.
 #[derive(Clone)]

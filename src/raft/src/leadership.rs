@@ -21,10 +21,8 @@ use super::{
     OpenMetrics, participants::Participants, supervisor::RaftSupervisor,
     type_config::vote_from_open,
 };
-use base::{
-    sync::watch,
-    types::{MemberId, Vote},
-};
+use orrery_concurrency::watch;
+use orrery_types::{MemberId, Vote};
 
 /// The leader and the term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -60,7 +60,6 @@ pub use applied::ApplyProgress;
 pub use apply::{ApplyEvent, ApplyListener, EntryType, Outcome, ProposalId};
 pub use apply::{changes_access, decode_entry};
 pub use clock::WallClock;
-pub use clocks::{Clocks, Micros, SystemClocks};
 pub use divergence::Divergence;
 pub use divergence::{is_restored, needs_log};
 pub use force_new_cluster::{FORCED_ENTRIES, ForceResult, force_new_cluster};
@@ -70,6 +69,7 @@ pub use handler::RaftHandler;
 pub use incoming::RaftService;
 pub use leadership::Leadership;
 pub use local_reads::LocalReads;
+pub use orrery_clocks::{Clocks, Micros, SystemClocks};
 pub use progress::{LinkProgress, Progress};
 pub use proposal::ProposeError;
 pub use read_index::{ReadError, VoteReport};
@@ -82,11 +82,12 @@ pub use type_config::initial_membership;
 pub use workers::{SpawnWorker, Threads, Workers};
 
 use apply::ApplyHandle;
-pub use base::types::Timing;
-use base::{sync::watch, types::MemberId};
 use election::campaign::Candidacy;
 pub use election::{campaign::Follower, failure_detector::DetectionFloor};
 pub(crate) use history_check::HistoryCheck;
+use orrery_concurrency::watch;
+use orrery_types::MemberId;
+pub use orrery_types::Timing;
 use snapshot::outgoing::OutgoingSnapshots;
 use supervisor::{RaftGuard, RaftSupervisor};
 use type_config::{TypeConfig, openraft_index};
@@ -116,7 +117,7 @@ struct Inner {
     contact: leadership::LeaderContact,
     detector: election::failure_detector::FailureDetector,
     suspicions: election::suspicion::Suspicions,
-    log: raft_log::LogReader,
+    log: orrery_raft_log::LogReader,
     retention: log_store::BackupRetentionPoint,
     append_time: log_store::AppendTime,
     batcher: batching::Batcher,

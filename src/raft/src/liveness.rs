@@ -8,13 +8,11 @@ use std::time::Duration;
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use crate::Raft;
-use base::{
-    proto::{
-        peer::{Liveness, LivenessReply, reply::Reply, request::Request},
-        read_mode::ReadMode,
-    },
-    types::{MemberId, Vote},
+use orrery_proto::{
+    peer::{Liveness, LivenessReply, reply::Reply, request::Request},
+    read_mode::ReadMode,
 };
+use orrery_types::{MemberId, Vote};
 
 /// Interval between messages. Part of the peer protocol.
 const INTERVAL: Duration = Duration::from_millis(50);

@@ -21,11 +21,12 @@ use std::{
     time::Duration,
 };
 
-use clocks::{Clocks, Micros};
+use orrery_clocks::{Clocks, Micros};
 
 use self::{clock::CheckedClock, commit_wait::Schedule, lease::Promises};
 use crate::Formats;
-use base::{proto::read_mode::ReadMode, sync::watch, types::Format};
+use orrery_concurrency::watch;
+use orrery_proto::{Format, read_mode::ReadMode};
 
 const MILLISECOND: Micros = 1000;
 const SECOND: Micros = 1_000_000;
@@ -76,7 +77,7 @@ impl LocalReads {
 
     #[cfg(test)]
     pub(crate) fn for_test() -> Arc<LocalReads> {
-        LocalReads::new(Arc::new(clocks::SystemClocks), Duration::ZERO, 0)
+        LocalReads::new(Arc::new(orrery_clocks::SystemClocks), Duration::ZERO, 0)
     }
 }
 

@@ -31,9 +31,9 @@ use super::{
         vote_from_open, vote_to_open,
     },
 };
-use base::types::{LogId, Vote};
-use raft_log::Log;
-use storage::off_thread;
+use orrery_raft_log::Log;
+use orrery_storage::off_thread;
+use orrery_types::{LogId, Vote};
 
 /// Maximum payload bytes per log read, for replication and apply.
 ///
@@ -286,7 +286,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 /// Failpoint predicate. In test builds, `FAILPOINTS=sync-stalled=pause` stops the log writer at a
 /// small entry that contains `stall-sync`.
-fn stalls_sync(entry: &raft_log::Entry) -> bool {
+fn stalls_sync(entry: &orrery_raft_log::Entry) -> bool {
     entry.payload.len() < 128 && String::from_utf8_lossy(&entry.payload).contains("stall-sync")
 }
 

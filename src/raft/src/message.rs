@@ -11,8 +11,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use fields::Reader;
 
-use base::types::{LogId, MemberId, TraceContext, Vote};
-use raft_log::Entry;
+use orrery_raft_log::Entry;
+use orrery_types::{LogId, MemberId, TraceContext, Vote};
 
 /// Any message that can be sent after the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,15 +4,13 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use base::{
-    proto::{
-        etcdserverpb::{ResponseOp, response_op::Response},
-        mvccpb::event::EventType,
-    },
-    telemetry::METRICS,
-    types::RequestKind,
+use orrery_proto::{
+    etcdserverpb::{ResponseOp, response_op::Response},
+    mvccpb::event::EventType,
 };
-use state_machine::{ApplyResult, Entry, Payload, Reply, command_info};
+use orrery_state_machine::{ApplyResult, Entry, Payload, Reply, command_info};
+use orrery_telemetry::METRICS;
+use orrery_types::RequestKind;
 
 /// Times a batch while it is applied.
 pub(super) struct ApplyTimer {

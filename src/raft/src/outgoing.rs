@@ -34,11 +34,9 @@ use super::{
         TypeConfig, entry_from_open, log_id_from_open, log_id_to_open, vote_from_open, vote_to_open,
     },
 };
-use base::{
-    sync::watch,
-    telemetry::{METRICS, traces},
-    types::{LogId, MemberId, Vote},
-};
+use orrery_concurrency::watch;
+use orrery_telemetry::{METRICS, traces};
+use orrery_types::{LogId, MemberId, Vote};
 
 type OpenError = RPCError<TypeConfig>;
 type Replies<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, OpenError>>;
@@ -422,11 +420,9 @@ mod tests {
         PAYLOAD_BYTES_MAX,
         transport::{Identity, Options, PeerFilter, Refusal},
     };
-    use base::{
-        network::Sockets,
-        types::{ClusterId, Vote},
-    };
-    use raft_log::{FaultyFs, Log};
+    use orrery_net::Sockets;
+    use orrery_raft_log::{FaultyFs, Log};
+    use orrery_types::{ClusterId, Vote};
 
     struct AllowAll;
 
@@ -453,7 +449,7 @@ mod tests {
         });
         let tracer = EntryTraces::default();
         let (leader, timeout) = (watch::channel(None).1, Duration::from_secs(1));
-        let options = raft_log::Options::new("log", 4096, 0);
+        let options = orrery_raft_log::Options::new("log", 4096, 0);
         let (log, _) = Log::open(Arc::new(FaultyFs::new(1)), options).unwrap();
         let history =
             HistoryCheck::new(Default::default(), Default::default(), log.reader(), peers.clone());

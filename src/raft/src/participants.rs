@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use super::{OpenMetrics, type_config::OpenMembership};
-use base::{sync::watch, types::MemberId};
+use orrery_concurrency::watch;
+use orrery_types::MemberId;
 
 /// Publishes the set of participants.
 pub(crate) struct Participants {

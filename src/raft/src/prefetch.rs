@@ -11,7 +11,7 @@ use bytes::Bytes;
 use openraft::{EntryPayload, entry::RaftEntry};
 
 use super::{log_store::read, type_config::OpenEntry};
-use raft_log::Log;
+use orrery_raft_log::Log;
 
 /// Largest average command size that is prefetched: 8 MiB for 1,024 entries.
 const COMMAND_BYTES_MAX: usize = 8 << 10;

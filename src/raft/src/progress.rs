@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{Leadership, Raft, type_config::openraft_index};
-use base::types::MemberId;
+use orrery_types::MemberId;
 
 /// The state of this member's Raft node at one time.
 #[derive(Clone, Debug, Default)]

@@ -15,7 +15,8 @@ use super::{
     supervisor::RaftInstance,
     type_config::{EncodedCommand, TypeConfig},
 };
-use base::{proto::care::CommandHeader, types::TraceContext};
+use orrery_proto::care::CommandHeader;
+use orrery_types::TraceContext;
 
 /// The reason a command was not reported as committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

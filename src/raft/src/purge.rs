@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
 use super::{Follower, Raft, snapshot::outgoing::RESUME_WINDOW};
-use base::types::{LogId, MemberId};
-use raft_log::LogReader;
+use orrery_raft_log::LogReader;
+use orrery_types::{LogId, MemberId};
 
 /// State of the lagging followers as of the last poll.
 #[derive(Default)]

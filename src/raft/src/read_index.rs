@@ -49,10 +49,8 @@ use super::{
     message::{ConfirmReply, ConfirmRequest, Reply, Request},
     type_config::{TypeConfig, vote_from_open},
 };
-use base::{
-    telemetry::METRICS,
-    types::{MemberId, Vote},
-};
+use orrery_telemetry::METRICS;
+use orrery_types::{MemberId, Vote};
 
 /// The reason a read index request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,15 +26,13 @@ use super::{
     transport::Peers,
     workers::Workers,
 };
-use base::{
-    proto::peer::ProcessStart,
-    types::{MemberId, Version, Vote},
-};
-use raft_log::{Log, Writer};
-use settings::Settings;
-use state_machine::{AuthCache, StateMachine};
-use storage::Storage;
-use watch_hub::WatchHub;
+use orrery_proto::peer::ProcessStart;
+use orrery_raft_log::{Log, Writer};
+use orrery_settings::Settings;
+use orrery_state_machine::{AuthCache, StateMachine};
+use orrery_storage::Storage;
+use orrery_types::{MemberId, Version, Vote};
+use orrery_watch_hub::WatchHub;
 
 /// Dependencies of [`Raft::start`].
 pub struct RaftDeps {
@@ -62,9 +60,9 @@ pub enum StartError {
     #[error(transparent)]
     Timing(#[from] openraft::ConfigError),
     #[error(transparent)]
-    Storage(#[from] storage::Error),
+    Storage(#[from] orrery_storage::Error),
     #[error(transparent)]
-    Log(#[from] raft_log::Error),
+    Log(#[from] orrery_raft_log::Error),
     #[error("cannot listen on {url}: {error}")]
     Bind { url: String, error: io::Error },
     #[error(transparent)]

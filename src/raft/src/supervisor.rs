@@ -38,8 +38,9 @@ use super::{
     outgoing::NetworkFactory, runtime, snapshot::outgoing::OutgoingSnapshots, traces::EntryTraces,
     transport::Peers,
 };
-use base::{sync::watch, types::MemberId};
-use settings::Settings;
+use orrery_concurrency::watch;
+use orrery_settings::Settings;
+use orrery_types::MemberId;
 
 /// Time that an outgoing instance gets to finish in-flight calls. Enough for a slow disk, but short
 /// because new calls are blocked meanwhile.

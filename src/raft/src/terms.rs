@@ -17,7 +17,7 @@ use super::{
     Raft,
     type_config::{log_id_to_open, vote_to_open},
 };
-use base::types::{LogId, Revision, Vote};
+use orrery_types::{LogId, Revision, Vote};
 
 /// Number of terms retained. Only a view that stays open across this many elections needs more.
 const TERMS_MAX: usize = 64;

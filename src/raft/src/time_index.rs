@@ -5,10 +5,8 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use base::{
-    proto::care::{Mark, Stamp},
-    types::{LogId, Revision},
-};
+use orrery_proto::care::{Mark, Stamp};
+use orrery_types::{LogId, Revision};
 
 /// Number of recent marks kept at full resolution.
 const RECENT_MAX: usize = 4096;
@@ -136,7 +134,7 @@ impl Marks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::care::{Clock, Coverage};
+    use orrery_proto::care::{Clock, Coverage};
 
     fn apply(times: &RevisionTimeIndex, (term, index): (u64, u64), unix_ms: Option<i64>) {
         let clock = Some(Clock { process: 1, is_confirmed: true, ..Clock::default() });

@@ -11,10 +11,8 @@ use std::{
 
 use tracing::Span;
 
-use base::{
-    telemetry::traces::{self, Kind},
-    types::{LogId, TraceContext},
-};
+use orrery_telemetry::traces::{self, Kind};
+use orrery_types::{LogId, TraceContext};
 
 /// Cache capacity, at about 100 bytes per entry. Lasts over a second unless a busy member samples
 /// every trace. Spans of evicted entries are missing from their traces.

@@ -66,12 +66,10 @@ use super::{
     formats::Formats,
     message::{Reply, Request, SnapshotProgress, SnapshotReply, SnapshotStart},
 };
-use base::{
-    network::{Listener, Network, PeerUrl, Tls},
-    sync::watch,
-    telemetry::{METRICS, PeerMetrics},
-    types::{ClusterId, MemberId},
-};
+use orrery_concurrency::watch;
+use orrery_net::{Listener, Network, PeerUrl, Tls};
+use orrery_telemetry::{METRICS, PeerMetrics};
+use orrery_types::{ClusterId, MemberId};
 
 /// The identity of the local member.
 #[derive(Clone, Copy, Debug)]

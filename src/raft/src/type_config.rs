@@ -12,7 +12,7 @@ use openraft::{
 };
 
 use super::runtime::SeededTokio;
-use base::types::{LogId, MemberId, TraceContext, Vote};
+use orrery_types::{LogId, MemberId, TraceContext, Vote};
 
 openraft::declare_raft_types!(
     /// Commands are opaque to Raft: encoded once when proposed and decoded when applied.
@@ -79,25 +79,27 @@ pub(crate) fn vote_from_open(vote: &VoteOf<TypeConfig>) -> Vote {
     Vote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
 }
 
-pub(crate) fn entry_from_open(entry: OpenEntry) -> raft_log::Entry {
+pub(crate) fn entry_from_open(entry: OpenEntry) -> orrery_raft_log::Entry {
     let id = log_id_from_open(&entry.log_id);
     let (kind, payload) = match entry.payload {
-        EntryPayload::Blank => (raft_log::EntryKind::Blank, Bytes::new()),
-        EntryPayload::Normal(command) => (raft_log::EntryKind::Command, command.bytes),
+        EntryPayload::Blank => (orrery_raft_log::EntryKind::Blank, Bytes::new()),
+        EntryPayload::Normal(command) => (orrery_raft_log::EntryKind::Command, command.bytes),
         EntryPayload::Membership(membership) => {
-            (raft_log::EntryKind::Membership, encode_membership(&membership))
+            (orrery_raft_log::EntryKind::Membership, encode_membership(&membership))
         }
     };
-    raft_log::Entry { id, kind, payload }
+    orrery_raft_log::Entry { id, kind, payload }
 }
 
 /// # Errors
 /// Fails if the entry holds a malformed membership.
-pub(crate) fn entry_to_open(entry: raft_log::Entry) -> Result<OpenEntry, BadMembership> {
+pub(crate) fn entry_to_open(entry: orrery_raft_log::Entry) -> Result<OpenEntry, BadMembership> {
     let payload = match entry.kind {
-        raft_log::EntryKind::Blank => EntryPayload::Blank,
-        raft_log::EntryKind::Command => EntryPayload::Normal(EncodedCommand::new(entry.payload)),
-        raft_log::EntryKind::Membership => {
+        orrery_raft_log::EntryKind::Blank => EntryPayload::Blank,
+        orrery_raft_log::EntryKind::Command => {
+            EntryPayload::Normal(EncodedCommand::new(entry.payload))
+        }
+        orrery_raft_log::EntryKind::Membership => {
             EntryPayload::Membership(decode_membership(entry.payload)?)
         }
     };

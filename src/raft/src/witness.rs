@@ -12,9 +12,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::{
     Raft, TRANSFER_LAG_MAX, apply::SnapshotData, matched, snapshot::outgoing::OutgoingSnapshot,
 };
-use base::types::{LogId, MemberId};
-use storage::Scope;
-use store::membership::{Members, Role};
+use orrery_storage::Scope;
+use orrery_tables::membership::{Members, Role};
+use orrery_types::{LogId, MemberId};
 
 const UNPOISONED: &str = "lock is not poisoned";
 

@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use super::{Failback, RegionPolicy};
-use crate::types::MemberId;
+use orrery_types::MemberId;
 
 /// How long a member must be healthy before an automatic leadership transfer, so that a flapping
 /// member does not cause repeated leader changes. Also exceeds the time that a planned failover

@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::MemberId;
+use orrery_types::MemberId;
 
 const EAST: &str = "eastus";
 const WEST: &str = "westeurope";

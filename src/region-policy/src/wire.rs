@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Failback, Location, RegionPolicy, Rejection, sort_by_priority};
-use crate::proto::region as wire;
+use orrery_proto::region as wire;
 
 impl RegionPolicy {
     /// # Errors

@@ -23,18 +23,16 @@ use tracing::warn;
 pub use self::open_watches::AuditedWatch;
 use self::open_watches::OpenWatches;
 use crate::{Client, Reader, compaction::Compactions};
-use audit::chain::Destination;
-use base::{
-    proto::{
-        audit::{AuditStatus, Origin},
-        mark::now_ms,
-    },
-    sync::watch,
-    telemetry::METRICS,
-    types::{KeyRange, MemberId},
+use orrery_audit::chain::Destination;
+use orrery_concurrency::watch;
+use orrery_proto::{
+    audit::{AuditStatus, Origin},
+    mark::now_ms,
 };
-use storage::Storage;
-use store::membership::Members;
+use orrery_storage::Storage;
+use orrery_tables::membership::Members;
+use orrery_telemetry::METRICS;
+use orrery_types::{KeyRange, MemberId};
 
 /// Events that may wait for the writer: over 30,000 per second.
 const QUEUE_MAX: usize = 8192;
@@ -168,7 +166,8 @@ impl Auditor {
     }
 
     pub fn status(&self) -> AuditStatus {
-        let sequence = audit::position(&self.0.storage.snapshot()).unwrap_or_default().sequence;
+        let sequence =
+            orrery_audit::position(&self.0.storage.snapshot()).unwrap_or_default().sequence;
         let config = Some(self.0.members.borrow().audit.clone());
         let Progress { written, hash, events_hash, errors } =
             Progress::clone(&self.0.progress.borrow());

@@ -33,18 +33,16 @@ use crate::{
     read::{Freshness, Reader},
     redirect::or_redirect,
 };
-use base::{
-    proto::command::{Authenticate, command::Operation},
-    sync::watch,
-    types::{KeyRange, MemberId, Revision},
-};
-use raft::Raft;
-use state_machine::{AuthCache, Authorizer, AuthzError, Reply, View};
-use storage::Storage;
-use store::{
+use orrery_concurrency::watch;
+use orrery_proto::command::{Authenticate, command::Operation};
+use orrery_raft::Raft;
+use orrery_state_machine::{AuthCache, Authorizer, AuthzError, Reply, View};
+use orrery_storage::Storage;
+use orrery_tables::{
     auth::{self, Access, AuthInfo, Rejection},
     membership::Members,
 };
+use orrery_types::{KeyRange, MemberId, Revision};
 
 /// Poll interval while waiting to apply the entry that issued a token.
 const TOKEN_POLL: Duration = Duration::from_millis(5);

@@ -19,12 +19,14 @@ use tokio::{sync::Notify, time::Instant};
 use tracing::{info, warn};
 
 use crate::Error;
-use base::{sync::watch, telemetry::METRICS, types::Revision};
-use raft::Raft;
-use settings::Settings;
-use state_machine::Compaction;
-use storage::{Storage, no_yield_if, off_thread};
-use store::mvcc::{self, HashKv, compaction::Compactor};
+use orrery_concurrency::watch;
+use orrery_raft::Raft;
+use orrery_settings::Settings;
+use orrery_state_machine::Compaction;
+use orrery_storage::{Storage, no_yield_if, off_thread};
+use orrery_tables::mvcc::{self, HashKv, compaction::Compactor};
+use orrery_telemetry::METRICS;
+use orrery_types::Revision;
 
 /// Revisions per batch if `--compaction-batch-limit` is not positive, as in etcd.
 const DEFAULT_BATCH: usize = 1000;
@@ -296,7 +298,7 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use store::mvcc::test_store::Store;
+    use orrery_tables::mvcc::test_store::Store;
 
     #[test]
     fn step_lasts_in_proportion_to_the_revisions_removed() {

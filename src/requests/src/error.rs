@@ -4,9 +4,9 @@ pub mod status;
 
 use std::time::Duration;
 
-use base::types::Revision;
-use state_machine::Rejection;
-use store::mvcc;
+use orrery_state_machine::Rejection;
+use orrery_tables::mvcc;
+use orrery_types::Revision;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -73,7 +73,7 @@ pub enum Error {
     #[error("no private key to sign tokens with")]
     VerifyOnly,
     #[error("{0}")]
-    Storage(#[from] storage::Error),
+    Storage(#[from] orrery_storage::Error),
     #[error("not enough disk space to save a snapshot")]
     NoSpaceToSave,
     #[error("cannot save a snapshot: {0}")]
@@ -82,7 +82,7 @@ pub enum Error {
     NotRecovered(#[from] RecoveryError),
     /// A request that a standby forwarded to the source failed.
     #[error("the source: {0}")]
-    Source(#[from] source_client::Error),
+    Source(#[from] orrery_source_client::Error),
     /// An admin request, such as for migration or rate limits, was rejected for this reason.
     #[error("{0}")]
     Refused(String),

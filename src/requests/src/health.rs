@@ -48,16 +48,14 @@ use self::{
     tracker::{Sample, Tracker},
 };
 use crate::{Error, peer_rpc::request};
-use base::{
-    proto::{
-        etcdserverpb::Member,
-        health::{Condition, HealthReport, MemberHealthState},
-    },
-    sync::watch,
-    types::MemberId,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    etcdserverpb::Member,
+    health::{Condition, HealthReport, MemberHealthState},
 };
-use raft::Raft;
-use store::membership::Members;
+use orrery_raft::Raft;
+use orrery_tables::membership::Members;
+use orrery_types::MemberId;
 
 /// Time after which an exchange without a response is repeated.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);

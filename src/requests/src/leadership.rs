@@ -5,8 +5,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use base::{sync::watch, types::MemberId};
-use raft::{Leadership, Raft, Ticks};
+use orrery_concurrency::watch;
+use orrery_raft::{Leadership, Raft, Ticks};
+use orrery_types::MemberId;
 
 /// Ticks a job while this member is the leader, and holds its state. The state is reset whenever
 /// the member is found not to be the leader.

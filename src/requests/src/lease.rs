@@ -18,12 +18,10 @@ use crate::{
     read::{Freshness, Reader, coalesce},
     redirect::or_redirect,
 };
-use base::{
-    proto::peer::{LeaseOrder, LeaseRenew, LeaseTimeToLive, LeasesRenew},
-    types::LeaseId,
-};
-use raft::Raft;
-use state_machine::View;
+use orrery_proto::peer::{LeaseOrder, LeaseRenew, LeaseTimeToLive, LeasesRenew};
+use orrery_raft::Raft;
+use orrery_state_machine::View;
+use orrery_types::LeaseId;
 
 /// Sentinel TTL in a batch response: the lease cannot be renewed until the reset of its remaining
 /// TTL has been replicated.

@@ -5,12 +5,10 @@ pub mod audit;
 pub mod auth;
 mod background;
 pub mod compaction;
-pub mod encryption;
 mod error;
 pub mod health;
 pub mod leadership;
 pub mod lease;
-pub mod log_retention;
 pub mod peer_rpc;
 pub mod proposal;
 mod queue;
@@ -41,12 +39,12 @@ pub use snapshot::{Chunk, SnapshotExporter, SnapshotFile};
 pub use uncancelled::{observe, uncancelled};
 pub use version::{VersionInfo, downgrade::Downgrades, format_upgrade::FormatUpgrader};
 
-pub use storage::{
+pub use orrery_storage::{
     metering::{Meter, measure},
     yielding,
 };
-pub use store::membership::{Labels, Role};
-pub use watch_hub::{Session as WatchSession, WatchHub, WatchStats};
+pub use orrery_tables::membership::{Labels, Role};
+pub use orrery_watch_hub::{Session as WatchSession, WatchHub, WatchStats};
 
 /// The authenticated user of a request; anonymous while auth is disabled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

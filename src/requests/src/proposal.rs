@@ -27,19 +27,20 @@ use crate::{
     Caller, Client, Error, observe, peer_rpc::leader_client::LeaderClient, queue::enqueue,
     redirect, requester, spans,
 };
-use base::{
-    proto::command::{Command, command},
-    sync::watch,
-    telemetry::{METRICS, traces},
-    types::{Format, MemberId, Revision, Timing},
-};
 use forward::{Proposal, dispatch};
 use operation::Operation;
+use orrery_concurrency::watch;
+use orrery_proto::{
+    Format,
+    command::{Command, command},
+};
+use orrery_settings::Settings;
+use orrery_state_machine::{ApplyResult, Rejection, Reply, command_info};
+use orrery_storage::metering;
+use orrery_tables::membership::Members;
+use orrery_telemetry::{METRICS, traces};
+use orrery_types::{MemberId, Revision, Timing};
 use pending::{PendingProposals, ProposalOutcome, UncertainReason};
-use settings::Settings;
-use state_machine::{ApplyResult, Rejection, Reply, command_info};
-use storage::metering;
-use store::membership::Members;
 
 /// Maximum number of proposals waiting to be batched. The queue only absorbs bursts; backpressure
 /// comes from [`BYTES_IN_FLIGHT_MAX`].
@@ -60,7 +61,7 @@ struct Inner {
     queue: mpsc::Sender<Proposal>,
     pending: PendingProposals,
     leader: LeaderClient,
-    raft: raft::Raft,
+    raft: orrery_raft::Raft,
     bytes: Semaphore,
     settings: Settings,
     timeout: Duration,
@@ -73,7 +74,7 @@ impl Proposer {
     /// Returns the handle and the forwarding task, which runs until all handles are dropped.
     /// `timeout` is the request timeout; `seed` seeds the generation of lease ids.
     pub fn new(
-        raft: raft::Raft,
+        raft: orrery_raft::Raft,
         leader: LeaderClient,
         pending: PendingProposals,
         members: watch::Receiver<Arc<Members>>,
@@ -176,7 +177,7 @@ impl Proposer {
         }
         // A command above the in-flight limit takes all permits, and so runs alone.
         // With little memory, commands count several times.
-        let weight = BYTES_IN_FLIGHT_MAX.div_ceil(base::memory::target() / 32);
+        let weight = BYTES_IN_FLIGHT_MAX.div_ceil(orrery_memory::target() / 32);
         let cost = (encoded.len() * weight).min(BYTES_IN_FLIGHT_MAX);
         let cost = u32::try_from(cost).map_err(|_| Error::RequestTooLarge)?;
         let permit = timeout_at(deadline, self.0.bytes.acquire_many(cost)).await;

@@ -24,22 +24,20 @@ use crate::{
     proposal::Proposer,
     read::{Freshness, Reader},
 };
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
-    },
-    sync::watch,
-    types::{Identity, Revision},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
 };
-use raft::Raft;
-use settings::Settings;
-use state_machine::Rejection;
-use storage::{Storage, off_thread};
-use store::{
+use orrery_raft::Raft;
+use orrery_settings::Settings;
+use orrery_state_machine::Rejection;
+use orrery_storage::{Storage, off_thread};
+use orrery_tables::{
     alarm::{Alarm, Alarms, Kind},
     membership::Members,
 };
+use orrery_types::{Identity, Revision};
 
 /// Lifetime of a size sample. Matches the batch interval at which etcd's size grows.
 const SAMPLE_TTL: Duration = Duration::from_millis(100);
@@ -202,7 +200,7 @@ impl Quota {
     }
 
     /// Returns whether any disk is within twice its reserve of being full.
-    pub(crate) fn is_disk_nearly_full(&self) -> bool {
+    pub fn is_disk_nearly_full(&self) -> bool {
         self.disks().iter().any(Disk::is_nearly_full_now)
     }
 

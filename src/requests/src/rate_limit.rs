@@ -36,18 +36,17 @@ use crate::{
     Error, Freshness, PresentedCredentials, proposal::Proposer, read::Reader,
     version::format_upgrade::FormatUpgrader,
 };
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::RangeRequest,
-        throughput::{BudgetsSet, ThroughputResponse, UsageReply, UsageRequest},
-    },
-    sync::watch,
-    types::{Format, MemberId},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    Format,
+    command::command::Operation,
+    etcdserverpb::RangeRequest,
+    throughput::{BudgetsSet, ThroughputResponse, UsageReply, UsageRequest},
 };
-use raft::Raft;
-use state_machine::rate_limit;
-use store::membership::Members;
+use orrery_raft::Raft;
+use orrery_state_machine::rate_limit;
+use orrery_tables::membership::Members;
+use orrery_types::MemberId;
 
 /// Computes the cost of requests and throttles them. Cheap to clone.
 #[derive(Clone)]
@@ -218,7 +217,7 @@ impl RateLimiter {
             // Apply checks this too, but only after the format was activated.
             let view = reader.view(Freshness::Linearizable).await?;
             if rate_limit::read(view.keys().snapshot())?.version != set.version {
-                return Err(state_machine::Rejection::RateLimitsChanged.into());
+                return Err(orrery_state_machine::Rejection::RateLimitsChanged.into());
             }
             drop(view);
             let inactive = [Format::QUOTAS, Format::RATE_LIMITS].map(|it| formats.inactive(it));

@@ -52,18 +52,16 @@ use crate::{
     queue::enqueue,
     redirect::or_redirect,
 };
-use base::{
-    proto::peer::{HeldVote, ReadIndex},
-    telemetry::{METRICS, traces},
-    types::{Revision, TraceContext},
-};
 use consistency::Consistency;
-use raft::{Raft, VoteReport};
+use orrery_proto::peer::{HeldVote, ReadIndex};
+use orrery_raft::{Raft, VoteReport};
+use orrery_state_machine::View;
+use orrery_storage::Storage;
+use orrery_tables::mvcc::HashKv;
+use orrery_telemetry::{METRICS, traces};
+use orrery_types::{Revision, TraceContext};
+use orrery_watch_hub::WatchHub;
 use staleness::{StalenessBound, StalenessTracker};
-use state_machine::View;
-use storage::Storage;
-use store::mvcc::HashKv;
-use watch_hub::WatchHub;
 
 /// The freshness that a read requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

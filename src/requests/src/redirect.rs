@@ -37,7 +37,7 @@ use crate::{
     Error,
     health::{HealthMonitor, Service},
 };
-use base::telemetry::METRICS;
+use orrery_telemetry::METRICS;
 
 /// Redirections of one call after which the delays get long. With two endpoints, a call returns
 /// this often by chance once in 65,000 times.

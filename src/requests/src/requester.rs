@@ -7,8 +7,9 @@ use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 
-use audit::record;
-use base::{proto::audit::Origin, types::MemberId};
+use orrery_audit::record;
+use orrery_proto::audit::Origin;
+use orrery_types::MemberId;
 
 /// A longer name is cut, so that a client cannot enlarge every log entry.
 const NAME_BYTES_MAX: usize = 512;

@@ -13,10 +13,12 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::Error;
-use base::{encryption::ScratchFile, telemetry::METRICS, types::Version};
-use etcd_format::bbolt;
-use storage::{Storage, off_thread};
-use store::membership::Members;
+use orrery_encryption::ScratchFile;
+use orrery_etcd_format::bbolt;
+use orrery_storage::{Storage, off_thread};
+use orrery_tables::membership::Members;
+use orrery_telemetry::METRICS;
+use orrery_types::Version;
 
 /// Maximum number of concurrent export files, each as large as the state. Further requests wait.
 const EXPORTS_MAX: usize = 4;
@@ -74,7 +76,7 @@ impl SnapshotExporter {
             let out = BufWriter::with_capacity(BUFFER_BYTES, file);
             let snapshot = storage.snapshot();
             let version = Members::read(&snapshot)?.versions.storage();
-            let (out, size) = etcd_format::save(&snapshot, out)?;
+            let (out, size) = orrery_etcd_format::save(&snapshot, out)?;
             let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?.file;
             file.seek(SeekFrom::Start(0))?;
             // Hold the slot for as long as the file exists, even if the caller is cancelled.
@@ -94,15 +96,15 @@ impl SnapshotExporter {
             let mut options = File::options();
             let file = options.read(true).write(true).create(true).truncate(true).mode(0o600);
             let file = file.open(&path)?;
-            etcd_format::save_portable(&snapshot, GuardedFile::new(&file, path)?, &file)
+            orrery_etcd_format::save_portable(&snapshot, GuardedFile::new(&file, path)?, &file)
         });
         task.await.map_err(export_error)
     }
 }
 
-fn export_error(error: etcd_format::Error) -> Error {
+fn export_error(error: orrery_etcd_format::Error) -> Error {
     match error {
-        etcd_format::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
+        orrery_etcd_format::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
             Error::NoSpaceToSave
         }
         error => Error::Save(error.to_string()),
@@ -153,7 +155,7 @@ struct GuardedFile<F> {
 
 impl<F> GuardedFile<F> {
     fn new(file: F, disk: PathBuf) -> io::Result<GuardedFile<F>> {
-        storage::check_free_space(&disk)?;
+        orrery_storage::check_free_space(&disk)?;
         Ok(GuardedFile { file, disk, unchecked: 0 })
     }
 }
@@ -164,7 +166,7 @@ impl<F: Write> Write for GuardedFile<F> {
         self.unchecked += written as u64;
         if self.unchecked >= SPACE_CHECK_BYTES {
             self.unchecked = 0;
-            storage::check_free_space(&self.disk)?;
+            orrery_storage::check_free_space(&self.disk)?;
         }
         Ok(written)
     }
@@ -188,7 +190,7 @@ mod tests {
     use tokio::runtime::Builder;
 
     use super::*;
-    use storage::Location;
+    use orrery_storage::Location;
 
     #[test]
     fn cancelled_save_holds_slot_until_written() {

@@ -4,16 +4,14 @@ use bytes::Bytes;
 use opentelemetry::Value;
 use tracing::Span;
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest, request_op},
-        peer::{ProposeOnce, Trace, request::Request},
-    },
-    telemetry::traces::{self, Kind},
-    types::TraceContext,
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest, request_op},
+    peer::{ProposeOnce, Trace, request::Request},
 };
-use state_machine::command_name;
+use orrery_state_machine::command_name;
+use orrery_telemetry::traces::{self, Kind};
+use orrery_types::TraceContext;
 
 /// Creates the span of a local range read. The span is disabled if the request is not traced.
 pub fn for_range(name: &'static str, range: &RangeRequest) -> Span {

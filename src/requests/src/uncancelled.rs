@@ -10,7 +10,7 @@ use futures::FutureExt;
 use tracing::Instrument;
 
 use crate::{RedirectScope, requester};
-use storage::join_task;
+use orrery_storage::join_task;
 
 /// Calls a function when it is dropped, unless that was taken.
 struct OnDrop<F: FnOnce(Option<&T>), T>(Option<F>, PhantomData<fn(&T)>);

@@ -13,17 +13,15 @@ use std::{sync::Arc, time::Duration};
 use tracing::{debug, info, warn};
 
 use crate::{leadership::leader_ticker, peer_rpc::versions::PeerVersions, proposal::Proposer};
-use base::{
-    proto::{
-        command::{ClusterVersionSet, DowngradeSet, command::Operation},
-        peer::VersionsRequest,
-    },
-    sync::watch,
-    types::{Identity, Version},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    command::{ClusterVersionSet, DowngradeSet, command::Operation},
+    peer::VersionsRequest,
 };
-use raft::Raft;
-use settings::Settings;
-use store::membership::{Members, Versions};
+use orrery_raft::Raft;
+use orrery_settings::Settings;
+use orrery_tables::membership::{Members, Versions};
+use orrery_types::{Identity, Version};
 
 /// Interval between checks of the members' versions, as in etcd.
 const TICK: Duration = Duration::from_secs(4);

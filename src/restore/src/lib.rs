@@ -1,39 +1,43 @@
 //! Turns a state in the backup into the first state of a new cluster. `orrery backup restore` and
 //! the server's `--restore` both use these steps, and add no rules about the state.
 
-use super::{
-    history::reader,
-    point_in_time::{Fallback, PointInTime},
-};
-use backup::{History, Restore, RestorePlan, RestoreTarget};
-use base::{
-    proto::{care::HistoryIdentity, read_mode::ReadMode},
-    tool::failure::{Failure, failed},
-    types::Revision,
-};
-use etcd_format::{Bump, ClusterSpec};
-use key_store::MasterKeys;
-use state_machine::region_policy;
-use storage::{Snapshot, Storage, off_thread};
-use store::membership::{Members, history};
+// Its `eprint!` and `eprintln!` escape control sequences.
+#[macro_use]
+extern crate orrery_cli;
+
+mod load;
+pub mod point_in_time;
+
+pub use load::load;
+
+use crate::point_in_time::{Fallback, PointInTime};
+use orrery_backup::{History, Restore, RestorePlan, RestoreTarget};
+use orrery_cli::failure::{Failure, failed};
+use orrery_etcd_format::{Bump, ClusterSpec};
+use orrery_key_store::MasterKeys;
+use orrery_proto::{care::HistoryIdentity, read_mode::ReadMode};
+use orrery_state_machine::region_policy;
+use orrery_storage::{Snapshot, Storage, off_thread};
+use orrery_tables::membership::{Members, history};
+use orrery_types::Revision;
 
 /// What to restore.
-pub(super) struct ClusterRestore {
-    pub(super) plan: RestorePlan,
+pub struct ClusterRestore {
+    pub plan: RestorePlan,
     /// The amount by which the revision rises; 0 also keeps the history uncompacted.
-    pub(super) bump: u64,
+    pub bump: u64,
     /// See [`History::was_encrypted`].
-    pub(super) was_encrypted: Option<bool>,
+    pub was_encrypted: Option<bool>,
     /// The values of the same names in the new history's identity.
     parent_end: u64,
     backup_ends: u64,
 }
 
 /// The first state of the new cluster.
-pub(super) struct Outcome {
-    pub(super) revision: Revision,
+pub struct Outcome {
+    pub revision: Revision,
     /// What the old cluster had, and the new one lacks.
-    pub(super) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl ClusterRestore {
@@ -42,7 +46,7 @@ impl ClusterRestore {
     ///
     /// # Errors
     /// Fails if the backup cannot be read, or lacks the state and `fallback` allows no other.
-    pub(super) async fn plan(
+    pub async fn plan(
         history: &History,
         all: &[History],
         point: Option<PointInTime>,
@@ -82,10 +86,7 @@ impl ClusterRestore {
     ///
     /// # Errors
     /// Fails if an encrypted cluster would be restored in plaintext.
-    pub(super) fn check_encryption(
-        &self,
-        masters: &MasterKeys,
-    ) -> Result<Option<&'static str>, Failure> {
+    pub fn check_encryption(&self, masters: &MasterKeys) -> Result<Option<&'static str>, Failure> {
         match self.was_encrypted {
             _ if masters.wrap_with.is_some() || masters.is_plaintext_chosen => Ok(None),
             Some(false) => Ok(None),
@@ -104,38 +105,34 @@ impl ClusterRestore {
     ///
     /// # Errors
     /// Fails if the state cannot be reached.
-    pub(super) async fn load(&self, storage: &Storage) -> Result<Restore, Failure> {
-        reader::restore(&self.plan, storage).await
+    pub async fn load(&self, storage: &Storage) -> Result<Restore, Failure> {
+        load(&self.plan, storage).await
     }
 
     /// Makes the loaded state the first one of the cluster `spec`.
     ///
     /// # Errors
     /// Fails if the store cannot be written, or the revision would overflow.
-    pub(super) async fn finish(
-        &self,
-        storage: &Storage,
-        spec: ClusterSpec,
-    ) -> Result<Outcome, Failure> {
+    pub async fn finish(&self, storage: &Storage, spec: ClusterSpec) -> Result<Outcome, Failure> {
         let (storage, bump) = (storage.clone(), (self.bump > 0).then_some(Bump(self.bump)));
         let ClusterRestore { parent_end, backup_ends, .. } = *self;
         let reset = move || {
             let mut warnings = dropped_settings(&storage.snapshot())?;
-            let result = etcd_format::reset_cluster(&storage, bump, &spec)?;
+            let result = orrery_etcd_format::reset_cluster(&storage, bump, &spec)?;
             warnings.extend(result.warnings());
             let snapshot = storage.snapshot();
             let (mut batch, identity) = (snapshot.batch(), history::read(&snapshot)?);
             history::put(&mut batch, &HistoryIdentity { parent_end, backup_ends, ..identity });
             batch.write()?;
             storage.flush()?;
-            Ok::<_, etcd_format::Error>(Outcome { revision: result.revision, warnings })
+            Ok::<_, orrery_etcd_format::Error>(Outcome { revision: result.revision, warnings })
         };
         off_thread(reset).await.map_err(failed)
     }
 }
 
 /// Describes the settings in `snapshot` that depend on the old members' clocks and locations.
-fn dropped_settings(snapshot: &Snapshot) -> Result<Vec<String>, storage::Error> {
+fn dropped_settings(snapshot: &Snapshot) -> Result<Vec<String>, orrery_storage::Error> {
     let mode = Some(Members::read(snapshot)?.read_mode).filter(|mode| *mode != ReadMode::ReadIndex);
     let mode = mode.map(ReadMode::name).map(|name| {
         format!("the read mode is not restored; set it again with `orrery read-mode set {name}`")

@@ -5,32 +5,29 @@ use std::{path::PathBuf, time::Duration};
 use chrono::DateTime;
 use clap::{Args, builder::BoolishValueParser};
 
-use backup::{BackupStore, CloudEnv, History, HistoryFilter, RestoreTarget, StoreConfig};
-use base::{
-    proto::{
-        care::{Coverage, Mark},
-        mark::{format_time, now_ms},
-    },
-    tool::{
-        self,
-        client::duration,
-        failure::{Failure, failed},
-    },
-    types::ClusterId,
+use orrery_backup::{BackupStore, CloudEnv, History, HistoryFilter, RestoreTarget, StoreConfig};
+use orrery_cli::{
+    client::duration,
+    failure::{Failure, failed},
 };
+use orrery_proto::{
+    care::{Coverage, Mark},
+    mark::{format_time, now_ms},
+};
+use orrery_types::ClusterId;
 
 /// Flags that locate a backup. They read the same environment variables as the server.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Backup options")]
-pub(crate) struct BackupArgs {
+pub struct BackupArgs {
     /// URL of the backup store, as in the members' --backup-to.
     #[arg(long, value_name = "URL", env = "ETCD_BACKUP_TO", alias = "backup-to")]
     #[arg(hide_env_values = true)]
-    pub(super) backup: Option<String>,
+    pub backup: Option<String>,
 
     /// Path to the backup encryption key.
     #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_KEY_FILE")]
-    pub(super) backup_key_file: Option<PathBuf>,
+    pub backup_key_file: Option<PathBuf>,
 
     /// Comma-separated paths of earlier backup keys, for the states before a key rotation.
     #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_OTHER_KEY_FILES", value_delimiter = ',')]
@@ -50,29 +47,29 @@ pub(crate) struct BackupArgs {
 
     /// Cluster ID to use if the backup holds several clusters; see `orrery backup list`.
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
-    pub(super) cluster: Option<ClusterId>,
+    pub cluster: Option<ClusterId>,
 
     /// History ID to use if several histories share a cluster ID; see `orrery backup list`.
     #[arg(long, value_name = "ID", value_parser = parse_hex)]
-    pub(super) history: Option<u64>,
+    pub history: Option<u64>,
 }
 
 /// Controls what happens if the requested state is unavailable.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Fallback {
+pub struct Fallback {
     /// Use the nearest earlier state if the requested time is not covered or the end of the backup
     /// is missing.
     #[arg(long)]
-    pub(super) allow_earlier: bool,
+    pub allow_earlier: bool,
 
     /// A member restores by `--restore`, so errors must not suggest the tools' flags.
     #[arg(skip)]
-    pub(super) is_unattended: bool,
+    pub is_unattended: bool,
 }
 
 /// A revision or time given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PointInTime {
+pub enum PointInTime {
     Revision(i64),
     /// Unix time in milliseconds by the local clock, and the age in milliseconds if the time was
     /// relative.
@@ -81,7 +78,7 @@ pub(crate) enum PointInTime {
 
 impl Fallback {
     /// Resolves `point` to a restore target in `history`.
-    pub(super) async fn resolve(
+    pub async fn resolve(
         self,
         history: &History,
         point: PointInTime,
@@ -96,7 +93,7 @@ impl Fallback {
     }
 
     /// Like [`Coverage::state`], but warns when falling back to an earlier state.
-    pub(super) fn state(self, coverage: &Coverage, source: &str) -> Result<Mark, Failure> {
+    pub fn state(self, coverage: &Coverage, source: &str) -> Result<Mark, Failure> {
         let mark = coverage.state(self.allow_earlier, source).map_err(|reason| {
             failed(if self.is_unattended {
                 reason.replace(Coverage::EARLIER_HINT, "")
@@ -113,12 +110,12 @@ impl Fallback {
 }
 
 impl BackupArgs {
-    pub(super) fn selector(&self) -> HistoryFilter {
+    pub fn selector(&self) -> HistoryFilter {
         HistoryFilter { cluster: self.cluster, id: self.history, owner: None }
     }
 
     /// Opens the backup store. `reason` starts the error message if `--backup` is not set.
-    pub(super) fn open(&self, reason: &str) -> Result<BackupStore, Failure> {
+    pub fn open(&self, reason: &str) -> Result<BackupStore, Failure> {
         let Some(url) = self.backup.clone() else {
             return Err(failed(format!("{reason}; specify a backup with --backup")));
         };
@@ -128,7 +125,7 @@ impl BackupArgs {
             other_key_files: self.backup_other_key_files.clone(),
             credentials_file: self.backup_credentials_file.clone(),
             metadata_service: self.backup_metadata_service,
-            env: CloudEnv::new(tool::env_vars()),
+            env: CloudEnv::new(orrery_cli::env_vars()),
         };
         config.warnings().iter().for_each(|warning| eprintln!("Warning: {warning}."));
         let store = BackupStore::open(&config).map_err(failed)?;
@@ -145,7 +142,7 @@ fn parse_hex(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a revision, an RFC 3339 time, or a duration before now.
-pub(super) fn parse_point(text: &str) -> Result<PointInTime, String> {
+pub fn parse_point(text: &str) -> Result<PointInTime, String> {
     if let Ok(revision @ 1..) = text.parse() {
         return Ok(PointInTime::Revision(revision));
     }

@@ -28,7 +28,6 @@ mod yaml;
 
 use std::path::PathBuf;
 
-pub(crate) use self::help::{arguments, version};
 pub use admin::{AdminConfig, advice, is_flag};
 pub use auth::{Auth, AuthToken};
 pub use cluster::InitialCluster;
@@ -37,7 +36,7 @@ pub use discovery::{Discovery, Domain, Endpoint, Registry, User};
 pub use error::Error;
 pub(crate) use features::Stage;
 pub use features::{Features, Gate};
-pub use help::USAGE;
+pub use help::{USAGE, arguments, version};
 pub use http::Http;
 pub use members::{MembersConfig, Restore};
 pub use reference::flag_reference;
@@ -45,11 +44,12 @@ pub use services::Tracing;
 pub use url::{Address, ListenUrl, Location, Url};
 pub use warning::Warning;
 
-use backup::CloudEnv;
-use base::{data_dir::Token, network::Proxies, telemetry, tls};
-use member::{CorruptionConfig, TimingPolicy, auto_compaction::Retention};
-use settings::Settings;
-use store::membership::Labels;
+use orrery_backup::CloudEnv;
+use orrery_data_dir::Token;
+use orrery_member::{CorruptionConfig, TimingPolicy, auto_compaction::Retention};
+use orrery_net::Proxies;
+use orrery_settings::Settings;
+use orrery_tables::membership::Labels;
 
 /// The validated configuration of a member.
 #[derive(Clone, Debug, PartialEq)]
@@ -87,7 +87,7 @@ pub struct Config {
     /// Default consistency for reads that do not specify one.
     pub consistency: Defaults,
     pub http: Http,
-    pub log: telemetry::Options,
+    pub log: orrery_telemetry::Options,
     /// `None` if tracing is disabled.
     pub tracing: Option<Tracing>,
 }
@@ -99,7 +99,7 @@ pub struct Listeners {
     pub listen: Vec<ListenUrl>,
     /// Sorted, deduplicated and non-empty.
     pub advertise: Vec<Url>,
-    pub tls: tls::Source,
+    pub tls: orrery_tls::Source,
 }
 
 /// The action requested by the command line.

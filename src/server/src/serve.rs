@@ -8,7 +8,7 @@ mod discovery;
 mod exit;
 mod exposure;
 mod features;
-pub(crate) mod identity;
+mod identity;
 mod listeners;
 mod lost_files;
 mod maintenance;
@@ -39,18 +39,16 @@ use unlock::Unlocked;
 use watchdog::{Phase, Watchdog};
 
 use crate::config::{self, Address, Config, ListenUrl, Listeners, Url, Warning};
-use ::member::admin;
-use api::grpc::version::SERVER;
-use base::{
-    data_dir::{self, DataDir},
-    dependency::output::flush_all,
-    encryption::Keyring,
-    telemetry::{self, ExportConfig, Exporter},
-    tls::{self, CLIENT_PROTOCOLS, ClientTls, ServerTls},
-};
-use key_store::KeyStore;
-use node::auth::{JwtError, Options as Credentials};
-use raft::Threads;
+use orrery_api::grpc::version::SERVER;
+use orrery_concurrency::dependency::output::flush_all;
+use orrery_data_dir::DataDir;
+use orrery_encryption::Keyring;
+use orrery_key_store::KeyStore;
+use orrery_member::admin;
+use orrery_raft::Threads;
+use orrery_requests::auth::{JwtError, Options as Credentials};
+use orrery_telemetry::{ExportConfig, Exporter};
+use orrery_tls::{CLIENT_PROTOCOLS, ClientTls, ServerTls};
 
 /// The peer listener offers no ALPN protocols. It serves the peer protocol, and HTTP for `/version`
 /// and `/members`.
@@ -61,7 +59,7 @@ pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
     let watchdog = Watchdog::start().context("failed to install signal handlers");
     let traces = trace_exporter(&config);
     let exporter = traces.as_ref().ok().and_then(Option::as_ref);
-    let outcome = match telemetry::start(&config.log, exporter) {
+    let outcome = match orrery_telemetry::start(&config.log, exporter) {
         Ok(()) => traces.and_then(|traces| start(config, warnings, traces, &watchdog?)),
         Err(error) => Err(error.into()),
     };
@@ -72,14 +70,14 @@ pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
         if let Some(setting) = offending_setting(&error) {
             fields.insert("about".to_owned(), setting.into());
         }
-        telemetry::fatal("failed to start", fields);
+        orrery_telemetry::fatal("failed to start", fields);
         ExitCode::FAILURE
     })
 }
 
 /// Returns the offending setting, for errors whose etcd message does not name it.
 fn offending_setting(error: &anyhow::Error) -> Option<String> {
-    let from_tls = || error.downcast_ref::<tls::Error>()?.flag();
+    let from_tls = || error.downcast_ref::<orrery_tls::Error>()?.flag();
     let from_jwt = || error.downcast_ref::<JwtError>()?.detail();
     let from_config = || error.downcast_ref::<config::Error>()?.setting();
     from_tls().or_else(from_jwt).or_else(from_config)
@@ -92,7 +90,7 @@ fn start(
     watchdog: &Watchdog,
 ) -> Result<ExitCode> {
     for warning in warnings {
-        if warning.level() == telemetry::Level::Info {
+        if warning.level() == orrery_telemetry::Level::Info {
             info!(about = warning.setting(), "{warning}");
         } else {
             warn!(about = warning.setting(), "{warning}");
@@ -100,10 +98,10 @@ fn start(
     }
     let credentials = preflight::check(&config)?;
     let jwt_files = credentials::key_files(&config);
-    let member = data_dir::locate(&config.data_dir);
-    let disks = [member.clone(), data_dir::log_dir(&member)];
-    node::quota::release_ballast_if_full(&disks, config.settings.disk_reserve_bytes);
-    data_dir::convert(&config.data_dir, config.token())?;
+    let member = orrery_data_dir::locate(&config.data_dir);
+    let disks = [member.clone(), orrery_data_dir::log_dir(&member)];
+    orrery_requests::quota::release_ballast_if_full(&disks, config.settings.disk_reserve_bytes);
+    orrery_data_dir::convert(&config.data_dir, config.token())?;
     adopt::preserve_etcd_files(&config)?;
     lost_files::check_wal_dir(&config)?;
     // Reads FAILPOINTS; a no-op except in test builds.
@@ -177,7 +175,7 @@ fn run_member(
     if config.settings.memory_mlock {
         lock_memory().context("--memory-mlock")?;
     }
-    base::tool::raise_fd_limit();
+    orrery_cli::raise_fd_limit();
     warn_unsafe_flags(config);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
@@ -295,7 +293,7 @@ fn log_config(config: &Config, data_dir: &DataDir) {
         data_dir = %data_dir.path().display(),
         wal_dir = %config.wal_dir.as_deref().unwrap_or(Path::new("")).display(),
         version = env!("CARGO_PKG_VERSION"),
-        commit = base::version::commit(),
+        commit = orrery_cli::version::commit(),
         etcd_version = SERVER,
         heartbeat_interval = ?timing.heartbeat,
         election_timeout = ?timing.election,
@@ -338,22 +336,22 @@ async fn supervise(server: &Server, config: &Config) -> ExitAction {
     }
 }
 
-fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, tls::Error> {
-    let fixtures = data_dir.path().join(data_dir::FIXTURES_DIR);
-    let files = |listeners: &Listeners, subdir: &str, flags: tls::FlagNames| {
-        Ok::<_, tls::Error>(match &listeners.tls {
-            tls::Source::None => None,
-            tls::Source::Files(files) => Some(files.as_ref().clone()),
-            tls::Source::Automatic { years, protocol } => {
+fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, orrery_tls::Error> {
+    let fixtures = data_dir.path().join(orrery_data_dir::FIXTURES_DIR);
+    let files = |listeners: &Listeners, subdir: &str, flags: orrery_tls::FlagNames| {
+        Ok::<_, orrery_tls::Error>(match &listeners.tls {
+            orrery_tls::Source::None => None,
+            orrery_tls::Source::Files(files) => Some(files.as_ref().clone()),
+            orrery_tls::Source::Automatic { years, protocol } => {
                 let (dir, hosts) = (fixtures.join(subdir), hosts(listeners));
-                Some(tls::TlsInfo::automatic(&dir, &hosts, *years, protocol.clone(), flags)?)
+                Some(orrery_tls::TlsInfo::automatic(&dir, &hosts, *years, protocol.clone(), flags)?)
             }
         })
     };
-    let clients = files(&config.clients, "client", tls::FlagNames::CLIENTS)?
+    let clients = files(&config.clients, "client", orrery_tls::FlagNames::CLIENTS)?
         .map(|files| ServerTls::load(&files, CLIENT_PROTOCOLS))
         .transpose()?;
-    let peers = match files(&config.peers, "peer", tls::FlagNames::PEERS)? {
+    let peers = match files(&config.peers, "peer", orrery_tls::FlagNames::PEERS)? {
         None => None,
         Some(files) => Some(PeerTls {
             check_address: files.check_address,

@@ -7,8 +7,8 @@ pub mod number;
 
 use std::time::Duration;
 
-use base::duration;
 pub use flag::{Effect, Flag, Kind, Section, flag};
+use orrery_input::duration;
 
 /// A type that a setting can have.
 trait Scalar: Default + PartialEq {

@@ -7,7 +7,7 @@ use prost::Message;
 use tonic::Streaming;
 
 use super::{Error, Link};
-use base::proto::{
+use orrery_proto::{
     connect::{ClustersListRequest, ClustersResponse},
     etcdserverpb::{
         self as etcd, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,

@@ -9,11 +9,9 @@ use tokio::{
 };
 
 use super::Error;
-use base::{
-    network::{Network, PeerUrl, Proxies, Sockets, Stream, describe, dial},
-    proto::connect::Source,
-    tls::{self, InlineTls},
-};
+use orrery_net::{Network, PeerUrl, Proxies, Sockets, Stream, describe, dial};
+use orrery_proto::connect::Source;
+use orrery_tls::InlineTls;
 
 /// Covers the proxy, TCP and TLS handshakes: several intercontinental round trips.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +34,7 @@ pub(super) struct ConnectError(pub(super) String);
 impl Dialer {
     pub(super) fn new(source: &Source) -> Result<Dialer, Error> {
         let is_secure = |url: &String| url.to_ascii_lowercase().starts_with("https://");
-        let invalid = |error: tls::Error| Error::Invalid(error.to_string());
+        let invalid = |error: orrery_tls::Error| Error::Invalid(error.to_string());
         let proxy_pem = InlineTls { extra_cas: &source.proxy_authorities, ..InlineTls::default() };
         let Source { authorities, certificate, key, .. } = source;
         let source_pem = InlineTls { cas: authorities, certificate, key, ..proxy_pem };
@@ -67,7 +65,7 @@ impl Dialer {
             let stream = dial::handshake(stream, &url.address, tls).await;
             let stream = stream.map_err(dial::hint_plaintext)?;
             let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let expiry = leaf.and_then(|certificate| tls::x509::expiry(certificate));
+            let expiry = leaf.and_then(|certificate| orrery_tls::x509::expiry(certificate));
             Ok((Box::new(stream) as Stream, expiry))
         };
         match timeout(DIAL_TIMEOUT, connect).await {

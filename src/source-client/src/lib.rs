@@ -18,8 +18,7 @@ use tokio::{sync::Mutex, time::Instant};
 pub use calls::{ResponseStream, SourceWatch, UnaryRpc, WATCH, watch_all};
 pub use link::{Link, MIGRATION_USER};
 
-use base::proto::EtcdError;
-use base::proto::connect;
+use orrery_proto::{EtcdError, connect};
 
 /// Time for which a failed endpoint search is cached.
 const FAILURE_TTL: Duration = Duration::from_millis(100);

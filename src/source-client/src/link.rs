@@ -27,11 +27,8 @@ use super::{
     calls::{UnaryRpc, minimal_read},
     dial::{ConnectError, Dialer},
 };
-use base::proto::EtcdError;
-use base::{
-    network::{Address, PeerUrl},
-    proto::{Codec, connect, etcdserverpb::AuthenticateRequest},
-};
+use orrery_net::{Address, PeerUrl};
+use orrery_proto::{Codec, EtcdError, connect, etcdserverpb::AuthenticateRequest};
 
 /// Default RPC timeout, just above etcd's own request timeout of 7 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);

@@ -11,11 +11,9 @@ use sha2::{Digest, Sha256};
 use tonic::Streaming;
 
 use super::{Error, Link};
-use base::{
-    encryption::ScratchFile,
-    proto::etcdserverpb::{SnapshotRequest, SnapshotResponse},
-};
-use storage::{check_free_space, off_thread};
+use orrery_encryption::ScratchFile;
+use orrery_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use orrery_storage::{check_free_space, off_thread};
 
 /// Timeout per chunk. An Orrery source writes the entire file before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);

@@ -9,19 +9,17 @@ use super::{
     command::{CommandInfo, Replicated, SpaceUse, State, command_info},
     kv,
 };
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{
-            AlarmRequest, AlarmResponse, Compare, PutRequest, RequestOp, TxnRequest,
-            alarm_request::AlarmAction,
-            compare::{CompareResult, CompareTarget},
-            request_op::Request,
-        },
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{
+        AlarmRequest, AlarmResponse, Compare, PutRequest, RequestOp, TxnRequest,
+        alarm_request::AlarmAction,
+        compare::{CompareResult, CompareTarget},
+        request_op::Request,
     },
-    types::{MemberId, RequestKind},
 };
-use store::alarm::{Alarm, Alarms, Kind};
+use orrery_tables::alarm::{Alarm, Alarms, Kind};
+use orrery_types::{MemberId, RequestKind};
 
 /// Rejects operations that an active alarm forbids. As in etcd, this precedes the other checks.
 pub(super) fn check(alarms: &Alarms, operation: &Operation) -> Result<(), Rejection> {

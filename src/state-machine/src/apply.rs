@@ -7,9 +7,9 @@ use super::{
     migration,
     permission::{self, Authorizer},
 };
-use base::proto::command::Command;
-use storage::Batch;
-use store::{
+use orrery_proto::command::Command;
+use orrery_storage::Batch;
+use orrery_tables::{
     auth::{self, Rules},
     lease,
     mvcc::Events,
@@ -53,7 +53,7 @@ impl Effects {
 pub(super) fn apply(
     state: State<'_, '_>,
     command: Command,
-) -> Result<Result<Effects, Rejection>, storage::Error> {
+) -> Result<Result<Effects, Rejection>, orrery_storage::Error> {
     match check_and_apply(state, command) {
         Ok(effects) => Ok(Ok(effects)),
         Err(ApplyError::Rejected(rejection)) => Ok(Err(rejection)),

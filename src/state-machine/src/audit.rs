@@ -7,19 +7,18 @@ use super::{
     apply::{self, Effects},
     command::{ApplyScope, CommandInfo, Replicated, State, command_info, command_name},
 };
-use audit::record::NewRecord;
-use base::{
-    proto::{
-        audit::{AuditPosition, AuditRecord, AuditSet},
-        command::{Command, command::Operation},
-        connect::mirror::Change,
-        etcdserverpb::{TxnRequest, request_op::Request},
-        throughput::Budgets,
-    },
-    types::{Format, Revision},
+use orrery_audit::record::NewRecord;
+use orrery_proto::{
+    Format,
+    audit::{AuditPosition, AuditRecord, AuditSet},
+    command::{Command, command::Operation},
+    connect::mirror::Change,
+    etcdserverpb::{TxnRequest, request_op::Request},
+    throughput::Budgets,
 };
-use storage::{Batch, Rows};
-use store::{auth, membership};
+use orrery_storage::{Batch, Rows};
+use orrery_tables::{auth, membership};
+use orrery_types::Revision;
 
 /// A longer subject, such as the key of a rejected write, is cut.
 const SUBJECT_BYTES_MAX: usize = 1024;
@@ -52,10 +51,10 @@ impl Replicated for AuditSet {
 }
 
 impl Auditing {
-    pub(super) fn read(rows: &dyn Rows) -> Result<Auditing, storage::Error> {
+    pub(super) fn read(rows: &dyn Rows) -> Result<Auditing, orrery_storage::Error> {
         Ok(Auditing {
             is_enabled: membership::table::audit_settings(rows)?.enabled,
-            position: audit::position(rows)?,
+            position: orrery_audit::position(rows)?,
         })
     }
 
@@ -64,7 +63,7 @@ impl Auditing {
         &mut self,
         state: State<'_, '_>,
         mut command: Command,
-    ) -> Result<(Result<Effects, Rejection>, Option<Draft>), storage::Error> {
+    ) -> Result<(Result<Effects, Rejection>, Option<Draft>), orrery_storage::Error> {
         let was_enabled = self.is_enabled;
         if let Some(Operation::AuditSet(set)) = &command.operation {
             self.is_enabled = set.enabled;
@@ -109,13 +108,13 @@ impl Auditing {
         self.position.sequence += 1;
         record.subject.truncate(SUBJECT_BYTES_MAX);
         let AuditPosition { sequence, unix_ms } = self.position;
-        audit::put(batch, NewRecord { sequence, unix_ms, ..record }, revision);
+        orrery_audit::put(batch, NewRecord { sequence, unix_ms, ..record }, revision);
     }
 
     /// Stores the position, if it has changed since `before`.
     pub(super) fn store(&self, batch: &mut Batch<'_>, before: &Auditing) {
         if self.position != before.position {
-            audit::put_position(batch, self.position);
+            orrery_audit::put_position(batch, self.position);
         }
     }
 }
@@ -123,7 +122,7 @@ impl Auditing {
 /// Returns whether a client's command was proposed by a member that did not know yet that auditing
 /// is enabled. After a restore, members of earlier releases are admitted until the format is active
 /// again, and they would apply the command. So would a witness, if it is not about keys.
-fn lacks_origin(command: &Command, rows: &dyn Rows) -> Result<bool, storage::Error> {
+fn lacks_origin(command: &Command, rows: &dyn Rows) -> Result<bool, orrery_storage::Error> {
     let is_about_keys = |operation| command_info(operation).scope == ApplyScope::Keys;
     Ok(command.origin.is_none()
         && !command.by_member

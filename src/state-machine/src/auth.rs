@@ -12,21 +12,19 @@ use super::{
     apply::Effects,
     command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
 };
-use base::{
-    proto::{
-        authpb::{Permission, Role, User, UserAddOptions},
-        command::Authenticate,
-        etcdserverpb::{
-            AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-            AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
-            AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
-            AuthUserRevokeRoleRequest,
-        },
+use orrery_proto::{
+    authpb::{Permission, Role, User, UserAddOptions},
+    command::Authenticate,
+    etcdserverpb::{
+        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+        AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
+        AuthUserRevokeRoleRequest,
     },
-    types::RequestKind,
 };
-use storage::Rows;
-use store::auth::{Change, ROOT, Rejection, Rules, has_no_password, table};
+use orrery_storage::Rows;
+use orrery_tables::auth::{Change, ROOT, Rejection, Rules, has_no_password, table};
+use orrery_types::RequestKind;
 
 impl State<'_, '_> {
     fn auth_enabled(&self) -> bool {

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use arc_swap::ArcSwapOption;
 
 use super::View;
-use storage::Storage;
-use store::auth::{Rules, table::State};
+use orrery_storage::Storage;
+use orrery_tables::auth::{Rules, table::State};
 
 /// Caches the active auth rules, so that reads need not load them from the store. Cheap to clone.
 ///
@@ -46,7 +46,7 @@ impl AuthCache {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub fn current(&self, storage: &Storage) -> Result<Arc<Rules>, storage::Error> {
+    pub fn current(&self, storage: &Storage) -> Result<Arc<Rules>, orrery_storage::Error> {
         match self.0.load_full() {
             Some(rules) => Ok(rules),
             None => Ok(Arc::new(Rules::read(&storage.snapshot())?)),
@@ -57,7 +57,7 @@ impl AuthCache {
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub fn for_view(&self, view: &View) -> Result<Option<Arc<Rules>>, storage::Error> {
+    pub fn for_view(&self, view: &View) -> Result<Option<Arc<Rules>>, orrery_storage::Error> {
         let cached = self.0.load();
         if cached.as_ref().is_some_and(|rules| !rules.state().enabled) {
             return Ok(None);

@@ -5,8 +5,8 @@ use super::{
     apply::Effects,
     command::{ApplyScope, CommandInfo, Replicated, State},
 };
-use base::{proto::capacity::CapacitySet, types::Format};
-use store::membership::table;
+use orrery_proto::{Format, capacity::CapacitySet};
+use orrery_tables::membership::table;
 
 impl Replicated for CapacitySet {
     const INFO: CommandInfo = CommandInfo {

@@ -10,20 +10,19 @@ use super::{
     prefix_quota::{self, Changes},
     rate_limit::Accounting,
 };
-use base::{
-    proto::{
-        command::{Command, command::Operation},
-        connect::Standby,
-    },
-    types::{Format, RequestKind},
+use orrery_proto::{
+    Format,
+    command::{Command, command::Operation},
+    connect::Standby,
 };
-use storage::Batch;
-use store::{
+use orrery_storage::Batch;
+use orrery_tables::{
     alarm::Alarms,
     auth::Rules,
     lease,
     mvcc::{Head, WriteTxn},
 };
+use orrery_types::RequestKind;
 
 /// A command that is replicated through the Raft log.
 pub(super) trait Replicated: Sized {
@@ -174,7 +173,7 @@ macro_rules! commands {
     };
 }
 
-base::each_command!(commands);
+orrery_proto::each_command!(commands);
 
 /// Applies `command`. Debug builds check that it changes access only if it says so.
 fn apply_declared(command: impl Replicated, state: State<'_, '_>) -> Result<Effects, ApplyError> {
@@ -228,7 +227,7 @@ impl State<'_, '_> {
 }
 
 /// Failpoint hook; a no-op in release builds.
-fn reuse_revision(_head: &mut Head, _before: base::types::Revision) {
+fn reuse_revision(_head: &mut Head, _before: orrery_types::Revision) {
     fail::fail_point!("revision-reused", _head.revision.get() % 100 == 0, |_| {
         _head.revision = _before;
     });
@@ -255,7 +254,7 @@ mod tests {
                 [$(($name, command_info(&Operation::$command(Default::default())).format)),*]
             };
         }
-        let commands = base::each_command!(formats);
+        let commands = orrery_proto::each_command!(formats);
         let first = commands.iter().filter(|(_, format)| *format == Format::FIRST);
         let first: Vec<&str> = first.map(|(name, _)| *name).collect();
         assert_eq!(first.join(" "), FIRST);

@@ -5,7 +5,7 @@
 
 use std::{sync::LazyLock, thread};
 
-use storage::{Batch, Snapshot};
+use orrery_storage::{Batch, Snapshot};
 
 /// Fewer entries are applied in under a millisecond. Waking a thread for each such batch would add
 /// noticeably to the member's CPU time.

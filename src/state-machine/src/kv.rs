@@ -8,21 +8,19 @@ use super::{
     command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
     prefix_quota::Changes,
 };
-use base::{
-    proto::{
-        etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-            ResponseHeader,
-        },
-        mvccpb::KeyValue,
+use orrery_proto::{
+    etcdserverpb::{
+        CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+        ResponseHeader,
     },
-    types::{KeyRange, LeaseId, RequestKind},
+    mvccpb::KeyValue,
 };
-use storage::{Caching, KeyList, Rows};
-use store::{
+use orrery_storage::{Caching, KeyList, Rows};
+use orrery_tables::{
     lease,
     mvcc::{self, Head, LiveKeys, Version, WriteTxn},
 };
+use orrery_types::{KeyRange, LeaseId, RequestKind};
 
 /// Number of keys from which a deletion is written in the background. Smaller ones take a few
 /// milliseconds. Test builds use a low value, so that all tests exercise both paths.
@@ -84,7 +82,7 @@ pub(super) fn check_put(rows: &dyn Rows, head: Head, put: &PutRequest) -> Result
 pub(super) fn put(
     txn: &mut WriteTxn<'_, '_>,
     request: PutRequest,
-) -> Result<PutResponse, storage::Error> {
+) -> Result<PutResponse, orrery_storage::Error> {
     let previous = txn.live(&request.key)?;
     let previous_kv = match previous {
         Some(version) if request.prev_kv || request.ignore_value => Some(version.read(txn.rows())?),
@@ -128,7 +126,7 @@ fn reattach(txn: &mut WriteTxn<'_, '_>, key: &[u8], from: Option<LeaseId>, to: O
 pub(super) fn delete_range(
     txn: &mut WriteTxn<'_, '_>,
     request: DeleteRangeRequest,
-) -> Result<DeleteRangeResponse, storage::Error> {
+) -> Result<DeleteRangeResponse, orrery_storage::Error> {
     let range = KeyRange::from_wire(request.key, request.range_end);
     let mut live = LiveKeys::new(txn.rows(), &range, txn.head().revision)?;
     let mut keys = KeyList::default();

@@ -6,13 +6,11 @@ use super::{
     command::{CommandInfo, Replicated, RequiredPermission, SpaceUse, State},
     kv,
 };
-use base::{
-    proto::etcdserverpb::{
-        LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
-    },
-    types::{LeaseId, RequestKind},
+use orrery_proto::etcdserverpb::{
+    LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
 };
-use store::lease::{self, Lease, TTL_MAX, table};
+use orrery_tables::lease::{self, Lease, TTL_MAX, table};
+use orrery_types::{LeaseId, RequestKind};
 
 /// The proposer has already chosen the id and raised the TTL to the minimum.
 impl Replicated for LeaseGrantRequest {

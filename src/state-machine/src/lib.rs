@@ -33,37 +33,34 @@ use std::sync::Arc;
 
 use apply::Effects;
 use audit::Auditing;
-use base::{
-    proto::{
-        command::Command,
-        connect::Standby,
-        etcdserverpb::{
-            AlarmResponse, DeleteRangeResponse, LeaseGrantResponse, Member, PutResponse,
-            TxnResponse,
-        },
-    },
-    types::{LeaseId, LogId, Revision},
-};
 use bytes::Bytes;
 use command::ApplyScope;
-use rate_limit::Accounting;
-use storage::{
+use orrery_proto::{
+    command::Command,
+    connect::Standby,
+    etcdserverpb::{
+        AlarmResponse, DeleteRangeResponse, LeaseGrantResponse, Member, PutResponse, TxnResponse,
+    },
+};
+use orrery_storage::{
     Scope, Storage,
     metering::{self, Meter, Work},
 };
-use store::{
+use orrery_tables::{
     alarm::Alarms,
     auth as rbac,
     mvcc::{self, Events, Head},
 };
+use orrery_types::{LeaseId, LogId, Revision};
+use rate_limit::Accounting;
 
 pub use alarm::{COMPACTION_KEY, txn_takes_space};
 pub use auth_cache::{AuthCache, RulesVersion};
 pub use command::{CommandInfo, baseline_command, command_info, command_name};
 pub use migration::{REVISION_BUMP, has_data};
 pub use mirror::discard_copy;
+pub use orrery_storage::Position;
 pub use permission::{Authorizer, AuthzError};
-pub use storage::Position;
 pub use view::View;
 
 /// A decoded Raft log entry.
@@ -90,7 +87,7 @@ pub struct ApplyResult {
     pub revision: Revision,
     /// Key events, all at `revision`; empty if the revision did not advance.
     pub events: Events,
-    pub leases: Vec<store::lease::Change>,
+    pub leases: Vec<orrery_tables::lease::Change>,
     /// The membership, a cluster-wide setting or the region policy has changed.
     pub members_changed: bool,
     /// The active alarms have changed.
@@ -146,14 +143,14 @@ pub enum Rejection {
     LeaseNotFound(LeaseId),
     LeaseExists(LeaseId),
     LeaseTtlTooLarge(i64),
-    Cluster(store::membership::Rejection),
+    Cluster(orrery_tables::membership::Rejection),
     /// A NOSPACE alarm is active.
     NoSpace,
     /// A CORRUPT alarm is active.
     Corrupt,
     Auth(rbac::Rejection),
-    Region(base::region::Rejection),
-    Connection(store::migration::Rejection),
+    Region(orrery_region_policy::Rejection),
+    Connection(orrery_tables::migration::Rejection),
     /// The rate limit configuration was changed concurrently.
     RateLimitsChanged,
     /// A prefix quota would be exceeded. `amount` is the quota with its unit.
@@ -187,23 +184,26 @@ pub struct StateMachine {
 enum ApplyError {
     Rejected(Rejection),
     /// A local storage error, which is fatal for this member.
-    Storage(storage::Error),
+    Storage(orrery_storage::Error),
 }
 
 impl StateMachine {
     /// Loads the state from `storage`. Must be called again after installing a snapshot.
-    pub fn open(storage: Storage) -> Result<StateMachine, storage::Error> {
+    pub fn open(storage: Storage) -> Result<StateMachine, orrery_storage::Error> {
         StateMachine::open_with_cache(storage, AuthCache::default())
     }
 
     /// Like [`StateMachine::open`], and keeps `cache` up to date with the applied auth rules.
-    pub fn open_with_cache(storage: Storage, cache: AuthCache) -> Result<Self, storage::Error> {
+    pub fn open_with_cache(
+        storage: Storage,
+        cache: AuthCache,
+    ) -> Result<Self, orrery_storage::Error> {
         let snapshot = storage.snapshot();
         let position = snapshot.position()?;
         let head = Head::read(&snapshot)?;
         let alarms = Alarms::read(&snapshot)?;
         let rules = Arc::new(rbac::Rules::read(&snapshot)?);
-        let standby = store::migration::standby(&snapshot)?;
+        let standby = orrery_tables::migration::standby(&snapshot)?;
         let accounting = Accounting::read(&snapshot, head)?;
         let auditing = Auditing::read(&snapshot)?;
         drop(snapshot);
@@ -240,7 +240,10 @@ impl StateMachine {
     ///
     /// Deterministic: regardless of batching, the same entries produce the same rows in every table
     /// that a member stores. An error is a local storage failure, and the member must stop.
-    pub fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<ApplyResult>, storage::Error> {
+    pub fn apply(
+        &mut self,
+        entries: Vec<Entry>,
+    ) -> Result<Vec<ApplyResult>, orrery_storage::Error> {
         Ok(self.apply_up_to(entries, i64::MAX)?.0)
     }
 
@@ -250,7 +253,7 @@ impl StateMachine {
         &mut self,
         entries: Vec<Entry>,
         limit: i64,
-    ) -> Result<(Vec<ApplyResult>, Option<usize>), storage::Error> {
+    ) -> Result<(Vec<ApplyResult>, Option<usize>), orrery_storage::Error> {
         let mut applied = Vec::with_capacity(entries.len());
         let mut entries = entries.into_iter();
         while entries.len() > 0 {
@@ -271,7 +274,7 @@ impl StateMachine {
         entries: &mut std::vec::IntoIter<Entry>,
         limit: i64,
         applied: &mut Vec<ApplyResult>,
-    ) -> Result<bool, storage::Error> {
+    ) -> Result<bool, orrery_storage::Error> {
         let snapshot = self.storage.snapshot();
         let mut batch = deferral::new_batch(&snapshot, entries.len());
         let mut head = self.head;
@@ -340,9 +343,9 @@ impl StateMachine {
     /// Writes `batch`. The cache holds no auth rules while they change.
     fn write(
         &mut self,
-        batch: storage::Batch<'_>,
+        batch: orrery_storage::Batch<'_>,
         rules: Arc<rbac::Rules>,
-    ) -> Result<(), storage::Error> {
+    ) -> Result<(), orrery_storage::Error> {
         let new_rules = (!Arc::ptr_eq(&rules, &self.rules)).then_some(rules);
         if new_rules.is_some() {
             self.cache.invalidate();
@@ -398,20 +401,20 @@ impl From<Rejection> for ApplyError {
     }
 }
 
-impl From<store::membership::Rejection> for ApplyError {
-    fn from(rejection: store::membership::Rejection) -> ApplyError {
+impl From<orrery_tables::membership::Rejection> for ApplyError {
+    fn from(rejection: orrery_tables::membership::Rejection) -> ApplyError {
         ApplyError::Rejected(Rejection::Cluster(rejection))
     }
 }
 
-impl From<base::region::Rejection> for ApplyError {
-    fn from(rejection: base::region::Rejection) -> ApplyError {
+impl From<orrery_region_policy::Rejection> for ApplyError {
+    fn from(rejection: orrery_region_policy::Rejection) -> ApplyError {
         ApplyError::Rejected(Rejection::Region(rejection))
     }
 }
 
-impl From<storage::Error> for ApplyError {
-    fn from(error: storage::Error) -> ApplyError {
+impl From<orrery_storage::Error> for ApplyError {
+    fn from(error: orrery_storage::Error) -> ApplyError {
         ApplyError::Storage(error)
     }
 }

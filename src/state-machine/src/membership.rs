@@ -8,16 +8,15 @@ use super::{
     command::{CommandInfo, Replicated, State},
     recovery::NewEpoch,
 };
-use base::{
-    proto::{
-        care::{HistoryIdentity, history_identity::Origin},
-        command::{Bootstrap, ForceNewCluster, MemberAdd, MemberPublish, WantedSet},
-        etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest},
-    },
-    types::{ClusterId, Format, MemberId, RequestKind},
+use orrery_proto::{
+    Format,
+    care::{HistoryIdentity, history_identity::Origin},
+    command::{Bootstrap, ForceNewCluster, MemberAdd, MemberPublish, WantedSet},
+    etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest},
 };
-use storage::Batch;
-use store::membership::{MemberRow, Members, history, table};
+use orrery_storage::Batch;
+use orrery_tables::membership::{MemberRow, Members, history, table};
+use orrery_types::{ClusterId, MemberId, RequestKind};
 
 /// Every initial member may propose this; only the first proposal takes effect.
 impl Replicated for Bootstrap {

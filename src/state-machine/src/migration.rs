@@ -5,19 +5,18 @@ use super::{
     apply::Effects,
     command::{ApplyScope, CommandInfo, Replicated, RequiredPermission, State, command_info},
 };
-use base::{
-    proto::{
-        command::command::Operation,
-        connect::{ConnectionRemove, ConnectionSet, Stage, StageSet, Standby},
-    },
-    types::{Format, Revision},
+use orrery_proto::{
+    Format,
+    command::command::Operation,
+    connect::{ConnectionRemove, ConnectionSet, Stage, StageSet, Standby},
 };
-use storage::Rows;
-use store::{
+use orrery_storage::Rows;
+use orrery_tables::{
     auth, lease,
     migration::{self, KeyedRequest, Rejection as StandbyError},
     mvcc::Head,
 };
+use orrery_types::Revision;
 
 /// Revision bump for a standby that detaches without the source's last revision. Covers more than a
 /// week at 1,500 writes per second.
@@ -36,7 +35,7 @@ pub(super) fn check(standby: &Standby, operation: &Operation) -> Result<(), Reje
 }
 
 /// Returns whether clients have stored any data.
-pub fn has_data(rows: &dyn Rows) -> Result<bool, storage::Error> {
+pub fn has_data(rows: &dyn Rows) -> Result<bool, orrery_storage::Error> {
     Ok(Head::read(rows)?.revision != Revision::EMPTY_STORE
         || !lease::table::all(rows)?.is_empty()
         || !auth::table::users(rows)?.is_empty()

@@ -13,24 +13,22 @@ use super::{
     command::{CommandInfo, Replicated, State},
     kv,
 };
-use base::{
-    proto::{
-        connect::{
-            Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers, SourceState,
-            Stage, mirror::Change,
-        },
-        etcdserverpb::CompactionRequest,
+use orrery_proto::{
+    connect::{
+        Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers, SourceState, Stage,
+        mirror::Change,
     },
-    types::{LeaseId, Revision},
+    etcdserverpb::CompactionRequest,
 };
-use storage::{Batch, tables::Table};
-use store::{
+use orrery_storage::{Batch, tables::Table};
+use orrery_tables::{
     alarm::{Alarms, Kind},
     auth::{self, Rules},
     lease::{self, Lease},
     migration::{self, Rejection as StandbyError},
     mvcc::{self, Head, WriteTxn},
 };
+use orrery_types::{LeaseId, Revision};
 
 impl Replicated for Box<Mirror> {
     const INFO: CommandInfo = CommandInfo::MIGRATION;

@@ -7,21 +7,18 @@ use super::{
     ApplyError, Rejection,
     command::{RequiredPermission, command_info},
 };
-use base::{
-    proto::{
-        command::{Command, command::Operation},
-        etcdserverpb::{
-            DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-            request_op::Request,
-        },
+use orrery_proto::{
+    command::{Command, command::Operation},
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
-    types::{KeyRange, LeaseId},
 };
-use storage::Rows;
-use store::{
+use orrery_storage::Rows;
+use orrery_tables::{
     auth::{Access, AuthInfo, Rules},
     lease,
 };
+use orrery_types::{KeyRange, LeaseId};
 
 /// Number of seeks over a lease's keys that stop at the next permitted range, and so avoid its
 /// tombstones. Later seeks run on to the next key, because a user may have thousands of ranges.
@@ -42,7 +39,7 @@ pub struct Authorizer<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthzError {
     Rejected(Rejection),
-    Storage(storage::Error),
+    Storage(orrery_storage::Error),
 }
 
 impl<'a> Authorizer<'a> {
@@ -83,7 +80,7 @@ impl<'a> Authorizer<'a> {
     /// Requires root, or a user with the role `name`.
     pub fn role_or_root(&self, name: &str) -> Result<(), AuthzError> {
         let Err(err) = self.root() else { return Ok(()) };
-        let user = store::auth::table::user(self.rows, self.caller.user)?;
+        let user = orrery_tables::auth::table::user(self.rows, self.caller.user)?;
         if user.is_some_and(|user| user.roles.iter().any(|role| role == name)) {
             return Ok(());
         }
@@ -173,14 +170,14 @@ pub(super) fn caller(command: &Command) -> Option<AuthInfo<'_>> {
     (!by_member).then_some(AuthInfo { user, auth_revision: *auth_revision })
 }
 
-impl From<store::auth::Rejection> for AuthzError {
-    fn from(rejection: store::auth::Rejection) -> AuthzError {
+impl From<orrery_tables::auth::Rejection> for AuthzError {
+    fn from(rejection: orrery_tables::auth::Rejection) -> AuthzError {
         AuthzError::Rejected(Rejection::Auth(rejection))
     }
 }
 
-impl From<storage::Error> for AuthzError {
-    fn from(error: storage::Error) -> AuthzError {
+impl From<orrery_storage::Error> for AuthzError {
+    fn from(error: orrery_storage::Error) -> AuthzError {
         AuthzError::Storage(error)
     }
 }

@@ -15,23 +15,22 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{ApplyError, Rejection, View};
-use base::{
-    proto::{
-        etcdserverpb::{PutRequest, TxnRequest, request_op::Request},
-        mvccpb::Event,
-        throughput::{BudgetsSet, Limit, LimitUsage, PrefixUsage},
-    },
-    types::{Format, KeyRange, Revision},
+use orrery_proto::{
+    Format,
+    etcdserverpb::{PutRequest, TxnRequest, request_op::Request},
+    mvccpb::Event,
+    throughput::{BudgetsSet, Limit, LimitUsage, PrefixUsage},
 };
-use storage::{
+use orrery_storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };
-use store::{
+use orrery_tables::{
     membership::Members,
     migration::prefix::bounds,
     mvcc::{self, Events, Head, LiveKeys, txn::TxnPath},
 };
+use orrery_types::{KeyRange, Revision};
 
 /// Updates to existing keys may exceed the byte quota by 1/N, because Kubernetes updates an object
 /// before deleting it.

@@ -12,16 +12,16 @@ use super::{
     command::{ApplyScope, CommandInfo, Replicated, State},
     prefix_quota,
 };
-use base::{
-    proto::throughput::{Budgets, BudgetsSet, LimitUsage},
-    types::Format,
+use orrery_proto::{
+    Format,
+    throughput::{Budgets, BudgetsSet, LimitUsage},
 };
-use storage::{
+use orrery_storage::{
     Batch, Error, Rows,
     metering::{Meter, Segments},
     tables::{MetaKey, Table},
 };
-use store::{migration::prefix::bounds, mvcc::Head};
+use orrery_tables::{migration::prefix::bounds, mvcc::Head};
 
 /// The active configuration and the apply-time state derived from it.
 #[derive(Clone)]

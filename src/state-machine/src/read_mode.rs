@@ -5,11 +5,11 @@ use super::{
     apply::Effects,
     command::{CommandInfo, Replicated, State},
 };
-use base::{
-    proto::read_mode::{ClosedTimestamp, ReadModeSet},
-    types::Format,
+use orrery_proto::{
+    Format,
+    read_mode::{ClosedTimestamp, ReadModeSet},
 };
-use store::membership::table;
+use orrery_tables::membership::table;
 
 impl Replicated for ReadModeSet {
     const INFO: CommandInfo =

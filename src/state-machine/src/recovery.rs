@@ -6,15 +6,13 @@
 //! again.
 
 use super::{ApplyError, Compaction, Rejection, region};
-use base::{
-    proto::region::Recovery,
-    types::{ClusterId, MemberId, Revision},
-};
-use storage::Batch;
-use store::{
+use orrery_proto::region::Recovery;
+use orrery_storage::Batch;
+use orrery_tables::{
     membership::{Members, table},
     mvcc::Head,
 };
+use orrery_types::{ClusterId, MemberId, Revision};
 
 /// The id and starting revision of the recovered cluster.
 pub(super) struct NewEpoch {

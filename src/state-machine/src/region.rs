@@ -6,13 +6,11 @@ use super::{
     command::{CommandInfo, Replicated, State},
     region_policy,
 };
-use base::{
-    proto::command::AccountSet,
-    region::{self, MemberLocation, RegionPolicy, check_locations, check_write_region},
-    types::MemberId,
-};
-use storage::Batch;
-use store::membership::{Members, Role};
+use orrery_proto::command::AccountSet;
+use orrery_region_policy::{MemberLocation, RegionPolicy, check_locations, check_write_region};
+use orrery_storage::Batch;
+use orrery_tables::membership::{Members, Role};
+use orrery_types::MemberId;
 
 /// The new version must directly follow the stored one. Member placement is validated only if the
 /// set of regions or the write region changes, so an existing policy stays valid after members
@@ -26,7 +24,7 @@ impl Replicated for AccountSet {
         let policy = RegionPolicy::from_wire(message)?;
         let old = region_policy::read(batch)?;
         if policy.version != old.as_ref().map_or(1, |old| old.version + 1) {
-            return Err(region::Rejection::Conflict.into());
+            return Err(orrery_region_policy::Rejection::Conflict.into());
         }
         let members = Members::read(batch)?;
         let old = old.as_ref();

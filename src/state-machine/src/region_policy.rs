@@ -2,8 +2,9 @@
 
 use prost::Message;
 
-use base::{proto::region as wire, region::RegionPolicy};
-use storage::{
+use orrery_proto::region as wire;
+use orrery_region_policy::RegionPolicy;
+use orrery_storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };

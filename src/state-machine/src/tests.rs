@@ -11,27 +11,24 @@ mod standby;
 use bytes::Bytes;
 
 use super::{ApplyResult, Compaction, Entry, Payload, Rejection, Reply, StateMachine, View};
-use base::{
-    proto::{
-        command::{Bootstrap, Command, MemberAdd, MemberPublish, command::Operation},
-        etcdserverpb::{
-            CompactionRequest, Compare, DeleteRangeRequest, LeaseCheckpoint,
-            LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, Member,
-            MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest,
-            RangeRequest, RequestOp, TxnRequest, TxnResponse,
-            compare::{CompareResult, CompareTarget, TargetUnion},
-            request_op::Request,
-            response_op::Response,
-        },
-        mvccpb::{KeyValue, event::EventType},
+use orrery_proto::{
+    command::{Bootstrap, Command, MemberAdd, MemberPublish, command::Operation},
+    etcdserverpb::{
+        CompactionRequest, Compare, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest,
+        LeaseGrantRequest, LeaseRevokeRequest, Member, MemberPromoteRequest, MemberRemoveRequest,
+        MemberUpdateRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op::Request,
+        response_op::Response,
     },
-    types::{ClusterId, LeaseId, LogId, MemberId, Revision},
+    mvccpb::{KeyValue, event::EventType},
 };
-use storage::{Location, Storage};
-use store::{
+use orrery_storage::{Location, Storage};
+use orrery_tables::{
     lease::{Change, Lease},
     membership,
 };
+use orrery_types::{ClusterId, LeaseId, LogId, MemberId, Revision};
 
 /// A state machine on an in-memory store.
 pub(super) struct Machine {

@@ -12,18 +12,16 @@ use super::{
     kv,
     prefix_quota::Changes,
 };
-use base::{
-    proto::etcdserverpb::{
-        RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request,
-        response_op::Response,
-    },
-    types::{KeyRange, RequestKind},
+use orrery_proto::etcdserverpb::{
+    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request,
+    response_op::Response,
 };
-use storage::Rows;
-use store::mvcc::{
+use orrery_storage::Rows;
+use orrery_tables::mvcc::{
     self, Head, WriteTxn,
     txn::{TxnPath, check_range},
 };
+use orrery_types::{KeyRange, RequestKind};
 
 /// `alarm.rs` exempts a transaction without puts from NOSPACE.
 impl Replicated for TxnRequest {

@@ -1,7 +1,7 @@
 //! Removes the reads from a write whose reply nobody receives. They may be as large as the store,
 //! and only the process that proposed the write has reserved memory for them.
 
-use base::proto::{
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::{TxnRequest, request_op::Request},
 };

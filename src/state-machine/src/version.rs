@@ -6,11 +6,12 @@ use super::{
     apply::Effects,
     command::{CommandInfo, Replicated, State},
 };
-use base::{
-    proto::command::{ClusterVersionSet, DowngradeSet, FormatSet, TimingSet},
-    types::{Format, RequestKind, Version},
+use orrery_proto::{
+    Format,
+    command::{ClusterVersionSet, DowngradeSet, FormatSet, TimingSet},
 };
-use store::membership::{self, ClusterTiming, Members, table};
+use orrery_tables::membership::{self, ClusterTiming, Members, table};
+use orrery_types::{RequestKind, Version};
 
 impl Replicated for ClusterVersionSet {
     const INFO: CommandInfo = CommandInfo::cluster(Some(RequestKind::ClusterVersionSet));
@@ -80,14 +81,12 @@ fn parse(text: &str) -> Result<Version, ApplyError> {
 mod tests {
     use super::*;
     use crate::tests::Machine;
-    use base::{
-        proto::{
-            command::{Bootstrap, ForceNewCluster, Timing, command::Operation},
-            etcdserverpb::{Member, MemberRemoveRequest},
-        },
-        types::{ClusterId, MemberId},
+    use orrery_proto::{
+        command::{Bootstrap, ForceNewCluster, Timing, command::Operation},
+        etcdserverpb::{Member, MemberRemoveRequest},
     };
-    use store::membership::Versions;
+    use orrery_tables::membership::Versions;
+    use orrery_types::{ClusterId, MemberId};
 
     impl Machine {
         fn members(&self) -> Members {

@@ -14,7 +14,7 @@ use super::{
     tables::{self, MetaKey, Table},
     version_cache::{Change, Fingerprint},
 };
-use base::types::{LogId, Revision};
+use orrery_types::{LogId, Revision};
 
 /// Pending changes on top of a snapshot. Nothing is stored until [`Batch::write`].
 pub struct Batch<'a> {

@@ -6,7 +6,7 @@ use super::{
     layer::Row,
     tables::{self, Table, VersionRow},
 };
-use base::types::{LeaseId, SubRevision};
+use orrery_types::{LeaseId, SubRevision};
 
 /// User keys in ascending order with their leases, without an allocation per key.
 #[derive(Debug, Default)]

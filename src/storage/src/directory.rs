@@ -14,10 +14,8 @@ use super::{
     Error, Format,
     engine::{corrupt_files, files_error, unusable_files},
 };
-use base::{
-    encryption::Keyring,
-    fs::{AtomicFile, IfExists, PinnedPath},
-};
+use orrery_encryption::Keyring;
+use orrery_fs::{AtomicFile, IfExists, PinnedPath};
 
 const CURRENT: &str = "CURRENT";
 const CURRENT_NEXT: &str = "CURRENT.next";

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use encrypted_fs::Content;
+use orrery_encrypted_fs::Content;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, Options};
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
     engine::{engine_error, files_error},
     generation::Generation,
 };
-use base::encryption::{KeyUsage, Keyring};
+use orrery_encryption::{KeyUsage, Keyring};
 
 /// The options that limit the manifest's size: each with a value that ends the manifest at the next
 /// change, and with RocksDB's default.
@@ -31,7 +31,7 @@ const MANIFEST_LIMITS: [(&CStr, [&CStr; 2]); 2] = [
 
 /// Makes a database with these options use `keys`.
 pub(super) fn configure(options: &mut Options, keys: &Keyring) {
-    options.set_env(&encrypted_fs::environment(keys.clone()));
+    options.set_env(&orrery_encrypted_fs::environment(keys.clone()));
 }
 
 /// Deletes the log files that RocksDB wrote in a generation's directory under earlier releases.
@@ -61,7 +61,7 @@ fn add_usage(path: &Path, usage: &mut KeyUsage) -> io::Result<()> {
             children(path)?.iter().try_for_each(|child| add_usage(child, usage))?;
             return File::open(path)?.sync_all();
         }
-        match encrypted_fs::inspect(path)? {
+        match orrery_encrypted_fs::inspect(path)? {
             Content::Nothing => {}
             Content::Plain => *usage.entry(None).or_default() += metadata.len(),
             Content::Encrypted(id) => *usage.entry(Some(id)).or_default() += metadata.len(),
@@ -69,7 +69,7 @@ fn add_usage(path: &Path, usage: &mut KeyUsage) -> io::Result<()> {
         Ok(())
     };
     // RocksDB deletes files at any time.
-    base::fs::ignore_not_found(add())
+    orrery_fs::ignore_not_found(add())
 }
 
 fn children(dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -90,7 +90,8 @@ impl Storage {
         let Some(dir) = generation.path() else { return Ok(false) };
         let wanted = self.inner.engine.keys.active().map_or(Content::Plain, Content::Encrypted);
         let is_stale = |path: &Path| {
-            encrypted_fs::inspect(path).is_ok_and(|it| it != wanted && it != Content::Nothing)
+            orrery_encrypted_fs::inspect(path)
+                .is_ok_and(|it| it != wanted && it != Content::Nothing)
         };
         let mut tables = generation.db.live_files().map_err(engine_error)?;
         // The files of the last level have the narrowest ranges, which keeps each step short.
@@ -132,7 +133,7 @@ impl Generation {
     fn replace_manifest(&self) -> Result<(), Error> {
         let set = |index: usize| {
             let set = |(name, values): &(&CStr, [&CStr; 2])| {
-                encrypted_fs::set_db_option(&self.db, name, values[index])
+                orrery_encrypted_fs::set_db_option(&self.db, name, values[index])
             };
             MANIFEST_LIMITS.iter().try_for_each(set).map_err(Error::Engine)
         };

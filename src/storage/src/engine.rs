@@ -9,11 +9,9 @@ use super::{
     Error, Format, Location, backlog::BacklogTask, column_families::Families, directory::Directory,
     encryption, generation::Generation, tuning::Tuning, verify,
 };
-use base::{
-    encryption::Keyring,
-    fs::{PinnedPath, unpin},
-    types::LogId,
-};
+use orrery_encryption::Keyring;
+use orrery_fs::{PinnedPath, unpin};
+use orrery_types::LogId;
 
 /// The path of a database in memory. The `rocksdb` crate creates that directory on the real file
 /// system too, so it must be one that always exists.

@@ -22,7 +22,8 @@ use super::{
     tuning::{BOTTOMMOST_DELAY_SECS, TOMBSTONE_THRESHOLD},
     version_cache::LatestVersionCache,
 };
-use base::{fs::PinnedPath, types::LogId};
+use orrery_fs::PinnedPath;
+use orrery_types::LogId;
 
 /// Maximum per-row overhead in a RocksDB write batch.
 const ROW_OVERHEAD_BYTES: usize = 12;

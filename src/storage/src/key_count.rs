@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 
 use super::metering::{self, Work};
-use base::types::{KeyRange, Revision};
+use orrery_types::{KeyRange, Revision};
 
 pub use boundaries::{CountGap, RangeBoundaries};
 

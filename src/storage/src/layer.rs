@@ -13,7 +13,7 @@ use super::{
     snapshot::version_of,
     tables::{self, Table},
 };
-use base::types::Revision;
+use orrery_types::Revision;
 
 /// A full key and its value; `None` deletes the row.
 pub(super) type Row = (Vec<u8>, Option<Bytes>);

@@ -50,12 +50,10 @@ use std::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 
-use base::{
-    encryption::Keyring,
-    types::{LogId, Revision},
-};
 use engine::Engine;
 use generation::Generation;
+use orrery_encryption::Keyring;
+use orrery_types::{LogId, Revision};
 use read_point::ReadPointCache;
 use snapshot::ReadPoint;
 use tables::Table;

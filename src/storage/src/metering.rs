@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 
 use super::tables;
-use base::types::KeyRange;
+use orrery_types::KeyRange;
 
 thread_local! {
     static CURRENT: RefCell<Option<Meter>> = const { RefCell::new(None) };

@@ -11,7 +11,7 @@ use super::{
     metering::{Meter, measure},
     yielding,
 };
-use base::panics;
+use orrery_concurrency::panics;
 
 /// Runs `work` on the blocking thread pool.
 ///

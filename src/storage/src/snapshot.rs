@@ -19,7 +19,7 @@ use super::{
     tables::{self, MetaKey, Table},
     yield_cpu,
 };
-use base::types::Revision;
+use orrery_types::Revision;
 
 type Pinned<'a> = rocksdb::Snapshot<'a>;
 

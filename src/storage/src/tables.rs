@@ -5,7 +5,7 @@
 //! rows sort numerically; integers in values are LEB128 varints.
 
 use crate::Error;
-use base::types::{LeaseId, LogId, MemberId, Revision, SubRevision};
+use orrery_types::{LeaseId, LogId, MemberId, Revision, SubRevision};
 
 /// The row format version, stored in `MetaKey::Format`. Stores with another value are rejected.
 pub(super) const FORMAT: u64 = 1;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 
 use super::{Error, Format, Import, Location, Position, Rows, Storage, tables::Table};
-use base::types::LogId;
+use orrery_types::LogId;
 
 fn position(index: u64) -> Position {
     let membership = Bytes::from(format!("members at {index}"));
@@ -51,7 +51,7 @@ fn open(path: &Path) -> Storage {
 
 fn crash_image(dir: &Path) -> TempDir {
     let image = TempDir::new().unwrap();
-    testkit::directory::crash_copy(dir, image.path());
+    orrery_testkit::directory::crash_copy(dir, image.path());
     image
 }
 

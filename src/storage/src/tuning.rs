@@ -190,9 +190,8 @@ mod tests {
     };
 
     use super::*;
-    use crate::engine::MEMORY_DIR;
-    use crate::tables::Table;
-    use base::types::Revision;
+    use crate::{engine::MEMORY_DIR, tables::Table};
+    use orrery_types::Revision;
 
     const KEYS: u32 = 50_000;
 

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 
 use super::FoundVersion;
-use base::types::Revision;
+use orrery_types::Revision;
 
 /// Number of independently locked shards, so that resizing or evicting one is brief.
 const SHARDS: usize = 256;

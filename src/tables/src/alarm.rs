@@ -7,11 +7,9 @@ mod table;
 
 use std::collections::BTreeSet;
 
-use base::{
-    proto::etcdserverpb::{AlarmMember, AlarmType},
-    types::MemberId,
-};
-use storage::{Batch, Rows};
+use orrery_proto::etcdserverpb::{AlarmMember, AlarmType};
+use orrery_storage::{Batch, Rows};
+use orrery_types::MemberId;
 
 /// A raw `AlarmType` value. Clients may activate any value, including ones that only a later etcd
 /// defines.
@@ -55,7 +53,7 @@ impl Alarm {
 pub struct Alarms(BTreeSet<Alarm>);
 
 impl Alarms {
-    pub fn read(rows: &dyn Rows) -> Result<Alarms, storage::Error> {
+    pub fn read(rows: &dyn Rows) -> Result<Alarms, orrery_storage::Error> {
         Ok(Alarms(table::read(rows)?))
     }
 

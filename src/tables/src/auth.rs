@@ -13,7 +13,7 @@ pub mod table;
 
 pub use rules::{Access, AuthInfo, Rules};
 
-use base::proto::authpb::User;
+use orrery_proto::authpb::User;
 
 /// Name of the superuser and of its role.
 pub const ROOT: &str = "root";

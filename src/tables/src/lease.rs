@@ -5,7 +5,7 @@ pub mod table;
 
 use std::time::Duration;
 
-use base::types::LeaseId;
+use orrery_types::LeaseId;
 
 pub use expiry::{Cadence, ExpiryQueue, Renewal};
 

@@ -10,13 +10,13 @@ mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::{
-    proto::{audit::AuditSet, capacity::Capacity, etcdserverpb::Member, read_mode::ReadMode},
-    types::{ClusterId, Format, MemberId, Version},
+use orrery_proto::{
+    Format, audit::AuditSet, capacity::Capacity, etcdserverpb::Member, read_mode::ReadMode,
 };
-use storage::Rows;
+use orrery_storage::Rows;
+use orrery_types::{ClusterId, MemberId, Version};
 
-pub use base::proto::command::{Labels, Role};
+pub use orrery_proto::command::{Labels, Role};
 pub use timing::{ClusterTiming, Retune, TIMING_DEFAULT, TimingInput, recommend_timing};
 pub use versions::Versions;
 
@@ -63,7 +63,7 @@ pub struct MemberRow {
 }
 
 impl Members {
-    pub fn read(rows: &dyn Rows) -> Result<Members, storage::Error> {
+    pub fn read(rows: &dyn Rows) -> Result<Members, orrery_storage::Error> {
         table::read(rows)
     }
 

@@ -7,8 +7,8 @@ use prost::Message;
 
 pub use prefix::{KeyedRequest, Side};
 
-use base::proto::connect::{Connection, Standby};
-use storage::{
+use orrery_proto::connect::{Connection, Standby};
+use orrery_storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };

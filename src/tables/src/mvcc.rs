@@ -24,14 +24,12 @@ mod tests;
 
 use bytes::Bytes;
 
-use base::{
-    proto::{
-        etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
-        mvccpb::{Event, KeyValue},
-    },
-    types::{KeyRange, Revision, SubRevision},
+use orrery_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
+    mvccpb::{Event, KeyValue},
 };
-use storage::Snapshot;
+use orrery_storage::Snapshot;
+use orrery_types::{KeyRange, Revision, SubRevision};
 
 pub use changed_keys::{ChangedKey, ChangedKeys};
 pub use directory::{Directory, DirectoryEntry};
@@ -49,7 +47,7 @@ pub enum Error {
     #[error("required revision is a future revision; the newest is {0}")]
     FutureRevision(Revision),
     #[error("{0}")]
-    Storage(#[from] storage::Error),
+    Storage(#[from] orrery_storage::Error),
 }
 
 /// A consistent point-in-time view of the key space. The current revision, the compact revision and
@@ -78,7 +76,7 @@ pub struct Change {
 
 impl Error {
     /// The result of a read exceeds its share of the memory.
-    pub const TOO_LARGE: Error = Error::Storage(storage::Error::TooLarge);
+    pub const TOO_LARGE: Error = Error::Storage(orrery_storage::Error::TooLarge);
 }
 
 impl View {

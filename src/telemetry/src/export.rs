@@ -28,7 +28,7 @@ use tracing::{Subscriber, info, level_filters::LevelFilter, warn};
 use tracing_subscriber::{Layer, filter::Targets, registry::LookupSpan};
 
 use super::traces::{TARGET, enable};
-use crate::dependency::{Dependency, Kind};
+use orrery_concurrency::dependency::{Dependency, Kind};
 
 /// Maximum number of queued spans, as in etcd. Each takes a few hundred bytes.
 const QUEUE_MAX: usize = 2048;

@@ -26,12 +26,12 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::dependency::output::flush_all;
 pub use export::{ExportConfig, ExportError, Exporter};
 pub use histogram::{Buckets, Histogram};
 use line::LineFormat;
 pub use line::now;
 pub use metrics::{METRICS, Metrics, PeerMetrics, TenantMetrics, WatchSendKind};
+use orrery_concurrency::dependency::output::flush_all;
 pub use registrar::{Descriptor, Family, Metric, Registrar};
 pub use sinks::OpenError;
 use sinks::{SinkAdapter, Sinks};
@@ -131,7 +131,7 @@ pub fn start(options: &Options, traces: Option<&Exporter>) -> Result<(), OpenErr
             || "unknown".to_owned(),
             |location| line::caller(location.file(), location.line()),
         );
-        if crate::panics::is_contained() {
+        if orrery_concurrency::panics::is_contained() {
             METRICS.admin.panics.inc();
             let message = format!("panic in a background job: {}", panic_message(info.payload()));
             return write("error", &caller, &message, &Map::new());

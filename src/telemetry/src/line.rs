@@ -1,7 +1,7 @@
 //! Log line formatting that matches etcd's zap logger: JSON (`{"level":…,"ts":…,"caller":…,"msg":…,
 //! fields…}`) or console.
 
-use std::{fmt, path::Path};
+use std::fmt;
 
 use chrono::{DateTime, Utc};
 use serde_json::{Map, Value};
@@ -94,16 +94,12 @@ pub(super) fn timestamp(time: Option<std::time::SystemTime>) -> String {
     DateTime::<Utc>::from(time).format("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }
 
-/// Formats a source location like zap: `dir/file:line`.
+/// Formats a source location like zap: `dir/file:line`. A crate's `src` is named after the crate.
 pub(super) fn caller(file: &str, line: u32) -> String {
-    let path = Path::new(file);
-    let name =
-        |path: Option<&std::ffi::OsStr>| path.unwrap_or_default().to_string_lossy().into_owned();
-    let dir = match name(path.parent().and_then(Path::file_name)) {
-        root if root.is_empty() || root == "src" => "orrery".to_owned(),
-        dir => dir,
-    };
-    format!("{dir}/{}:{line}", name(path.file_name()))
+    let mut parts = file.rsplit('/');
+    let name = parts.next().unwrap_or_default();
+    let dir = parts.find(|dir| *dir != "src").unwrap_or("orrery");
+    format!("{dir}/{name}:{line}")
 }
 
 pub(super) fn level_name(level: Level) -> &'static str {

@@ -36,7 +36,7 @@ macro_rules! metrics {
         }
 
         impl $group {
-            $vis fn register(&self, registry: &mut impl $crate::telemetry::Registrar) {
+            $vis fn register(&self, registry: &mut impl $crate::Registrar) {
                 $($(registry.register($name, $help, self.$field.clone());)?)*
             }
         }

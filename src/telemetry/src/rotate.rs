@@ -11,7 +11,7 @@ use chrono::{DateTime, Local, NaiveDateTime, TimeDelta, Utc};
 use flate2::{Compression, write::GzEncoder};
 
 use super::Rotation;
-use crate::permissions::{create_log_dir, open_log};
+use orrery_fs::permissions::{create_log_dir, open_log};
 
 /// Format of the rotation time, inserted between the file's stem and its extension.
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";

@@ -9,10 +9,8 @@ use std::{
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::{
-    dependency::{Dependency, Kind, output::QueuedOutput},
-    permissions::open_log,
-};
+use orrery_concurrency::dependency::{Dependency, Kind, output::QueuedOutput};
+use orrery_fs::permissions::open_log;
 
 use super::{Options, Output, journal::Journal, line, rotate::RotatingFile};
 

@@ -124,7 +124,7 @@ fn filters_by_level() {
 
 #[test]
 fn caller_is_dir_file_and_line() {
-    assert_eq!(line::caller("src/raft/core.rs", 7), "raft/core.rs:7");
+    assert_eq!(line::caller("src/raft/src/core.rs", 7), "raft/core.rs:7");
     assert_eq!(line::caller("src/main.rs", 7), "orrery/main.rs:7");
     assert_eq!(line::caller("/a/h2-0.4/src/codec/mod.rs", 7), "codec/mod.rs:7");
 }
@@ -141,7 +141,7 @@ fn panic_logs_fatal_and_aborts() {
         println!("still there");
         return;
     }
-    let name = "telemetry::tests::panic_logs_fatal_and_aborts";
+    let name = "tests::panic_logs_fatal_and_aborts";
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", name, "--nocapture"])
         .env(CHILD, "1")

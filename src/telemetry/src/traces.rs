@@ -17,7 +17,7 @@ use opentelemetry::{
 use tracing::{Level, Span, span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use crate::types::TraceContext;
+use orrery_types::TraceContext;
 
 /// Spans with this target are exported and never logged.
 pub(super) const TARGET: &str = "trace";

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use rustls::pki_types::CertificateDer;
 
 use super::certificate;
-use crate::dependency::dns;
+use orrery_concurrency::dependency::dns;
 
 /// An address verification failure. The mismatch messages match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -13,7 +13,7 @@ use rustls::CommonState;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::x509;
-use crate::proto::mark::now_ms;
+use orrery_proto::mark::now_ms;
 
 /// Timers do not follow the wall clock, which may be set, so it is read this often.
 const CLOCK_INTERVAL: Duration = Duration::from_mins(1);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{chain::Certificate, generate::has_signed, read, x509};
-use crate::proto::connect::CertificateEnd;
+use orrery_proto::connect::CertificateEnd;
 
 /// The certificates that a member presents and trusts, beside those in its files.
 #[derive(Clone, Debug, Default)]

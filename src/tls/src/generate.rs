@@ -292,7 +292,7 @@ fn ca_params(validity: Duration) -> Result<CertificateParams, Error> {
 
 /// Writes a file atomically. Whoever could read the earlier one can read the new one.
 pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
-    crate::fs::write_keeping_access(path, content, mode)
+    orrery_fs::write_keeping_access(path, content, mode)
         .map_err(|error| Error::Write { path: path.to_owned(), error })
 }
 

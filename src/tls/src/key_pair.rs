@@ -63,7 +63,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::tls::CertificateAuthority;
+    use crate::CertificateAuthority;
 
     #[test]
     fn detects_mismatched_files() {

@@ -34,7 +34,6 @@ use std::{
 use futures::future::BoxFuture;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, crypto::CryptoProvider};
 
-use crate::dependency::{Dependency, Kind};
 pub use allowed_names::AllowList;
 use build::{client_config, server_config};
 pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, have_common_ca};
@@ -47,6 +46,7 @@ pub use go_errors::go_error;
 pub use identity::{NameSource, UriPrefix};
 pub use in_memory::InlineTls;
 pub use key_pair::Mismatch;
+use orrery_concurrency::dependency::{Dependency, Kind};
 pub use presented::with_rejected_name;
 use reload::Reloader;
 pub use suites::Suites;

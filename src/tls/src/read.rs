@@ -224,7 +224,7 @@ fn malformed(number: usize) -> String {
 }
 
 fn read_file(flag: &'static str, path: &Path) -> Result<Vec<u8>, Error> {
-    crate::small_file::read_pem(path).map_err(|error| Error::Read {
+    orrery_input::small_file::read_pem(path).map_err(|error| Error::Read {
         flag,
         path: path.into(),
         error,

@@ -47,7 +47,7 @@ mod tests {
     };
     use rustls::pki_types::UnixTime;
 
-    use crate::tls::{
+    use crate::{
         AllowList, NameSource,
         chain::{Certificate, Purpose, TrustStore},
         identity, provider,

@@ -2,7 +2,6 @@
 
 pub mod shell;
 
-mod format;
 mod key_kind;
 mod key_range;
 mod level;
@@ -14,7 +13,6 @@ mod version;
 
 use std::fmt;
 
-pub use format::Format;
 pub use key_kind::{KINDS_MAX, REGISTRY, kind_of};
 pub use key_range::KeyRange;
 pub use level::Level;

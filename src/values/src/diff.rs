@@ -14,7 +14,7 @@ use similar::{
 };
 
 use super::{Content, Field, secret::redact, spans};
-use crate::proto::mvccpb::KeyValue;
+use orrery_proto::mvccpb::KeyValue;
 
 /// Unchanged lines that are shown around a change, and unchanged words within a long line.
 const CONTEXT_LINES: usize = 3;

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::proto::mvccpb::KeyValue;
+use orrery_proto::mvccpb::KeyValue;
 
 fn field(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
     let mut out = Vec::new();

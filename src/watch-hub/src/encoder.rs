@@ -18,9 +18,9 @@ use super::{
     WatchHub, event_batch::prev_field, history::History, pinned_view::PinnedView,
     watcher::EVENTS_FIELD,
 };
-use base::proto::{SharedEvent, etcdserverpb::WatchResponse, mvccpb::Event};
-use storage::off_thread;
-use store::mvcc;
+use orrery_proto::{SharedEvent, etcdserverpb::WatchResponse, mvccpb::Event};
+use orrery_storage::off_thread;
+use orrery_tables::mvcc;
 
 /// The connection holds two chunks of a stalled stream.
 const CHUNK_BYTES: usize = 32 << 10;

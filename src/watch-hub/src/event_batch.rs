@@ -6,15 +6,13 @@ use prost::Message;
 use tokio::sync::OnceCell;
 
 use crate::{history::History, pinned_view::PinnedView};
-use base::{
-    memory::{self, EventMemory, Pressure},
-    proto::{
-        SharedEvent,
-        mvccpb::{Event, event::EventType},
-    },
-    types::{Revision, SubRevision},
+use orrery_memory::{EventMemory, Pressure};
+use orrery_proto::{
+    SharedEvent,
+    mvccpb::{Event, event::EventType},
 };
-use store::mvcc::{Error, Events};
+use orrery_tables::mvcc::{Error, Events};
+use orrery_types::{Revision, SubRevision};
 
 /// Approximate encoded size of a delete event without its key.
 const DELETE_EVENT_BYTES: usize = 12;
@@ -99,7 +97,7 @@ impl SharedBatch {
             let prev = prev_field(view, event, *replaced)?;
             let bytes = prev.encoded_len();
             total += bytes;
-            Ok(match total > PREV_BYTES_MIN && memory::pressure() > Pressure::Low {
+            Ok(match total > PREV_BYTES_MIN && orrery_memory::pressure() > Pressure::Low {
                 _ if bytes == 0 => event.clone(),
                 true => event.with_deferred(bytes, pinned.clone()),
                 false => SharedEvent::new(Event { prev_kv: prev.prev_kv, ..Event::clone(event) }),

@@ -22,7 +22,7 @@ use tokio::{
 use tracing::warn;
 
 use super::WatchHub;
-use base::memory::{self, Pressure};
+use orrery_memory::Pressure;
 
 /// Time without a read after which a stream counts as stalled. It shrinks by a tenth of the time
 /// that another stream has waited, so that slow clients cannot delay that one for long.
@@ -95,7 +95,7 @@ impl WatchHub {
     pub(super) async fn read_permit(self) -> OwnedSemaphorePermit {
         loop {
             let permit = Arc::clone(&self.inner.read_permits).acquire_owned().await;
-            if memory::pressure() < Pressure::Full {
+            if orrery_memory::pressure() < Pressure::Full {
                 return permit.expect("semaphore is never closed");
             }
             drop(permit);
@@ -109,7 +109,7 @@ impl WatchHub {
     pub(super) async fn send_permit(self) -> OwnedSemaphorePermit {
         let permit = Arc::clone(&self.inner.send_permits).acquire_owned().await;
         let start = Instant::now();
-        while memory::pressure() == Pressure::Full
+        while orrery_memory::pressure() == Pressure::Full
             && start.elapsed() < 2 * STALL_TIME
             && self.streams().any(|stream| stream.is_unread())
         {
@@ -121,7 +121,7 @@ impl WatchHub {
 
     async fn free_memory(self) {
         let _turn = self.inner.evictable.search.lock().await;
-        let (start, is_full) = (Instant::now(), || memory::pressure() == Pressure::Full);
+        let (start, is_full) = (Instant::now(), || orrery_memory::pressure() == Pressure::Full);
         while is_full() {
             sleep(POLL_INTERVAL).await;
             if is_full() {

@@ -9,10 +9,8 @@ use std::{
 use tokio::sync::Notify;
 
 use crate::event_batch::SharedBatch;
-use base::{
-    memory::{self, Pressure},
-    types::Revision,
-};
+use orrery_memory::Pressure;
+use orrery_types::Revision;
 
 /// Size at which a queue stops growing under high memory pressure.
 const HIGH_PRESSURE_BYTES_MAX: usize = 512 << 10;
@@ -60,7 +58,7 @@ impl Feed {
         let full = state.queue.len() >= limits.batches || state.bytes + size > limits.bytes;
         let is_over_budget = match pressure {
             // All streams share one batch, whereas several may each read their own.
-            _ if batch.len > 3 * memory::revision_events_max() => true,
+            _ if batch.len > 3 * orrery_memory::revision_events_max() => true,
             Pressure::Low => false,
             Pressure::High => state.bytes > HIGH_PRESSURE_BYTES_MAX,
             Pressure::Full => true,
@@ -116,7 +114,7 @@ impl Feed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::mvccpb::{Event, KeyValue};
+    use orrery_proto::mvccpb::{Event, KeyValue};
 
     const LIMITS: FeedLimits = FeedLimits { batches: 3, bytes: 100 };
 

@@ -5,12 +5,10 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 
 use crate::{event_batch::SharedBatch, retained::SharedView};
-use base::{
-    memory::{self, Pressure},
-    proto::mvccpb::KeyValue,
-    types::{KeyRange, Revision, SubRevision},
-};
-use store::mvcc::{self, Change, View};
+use orrery_memory::Pressure;
+use orrery_proto::mvccpb::KeyValue;
+use orrery_tables::mvcc::{self, Change, View};
+use orrery_types::{KeyRange, Revision, SubRevision};
 
 /// A point-in-time view of the event history.
 ///
@@ -143,13 +141,13 @@ impl HistoryRead {
         {
             return Ok(Chunk::Compacted { compact_rev, readable_from: compact_rev });
         }
-        let events_max = memory::revision_events_max();
+        let events_max = orrery_memory::revision_events_max();
         match self.events(view, events_max / 8) {
             Err(error) if error == mvcc::Error::TOO_LARGE => {}
             result => return result,
         }
         let _turn = LARGE_READ.lock();
-        if memory::pressure() == Pressure::Full {
+        if orrery_memory::pressure() == Pressure::Full {
             // The stream asks again, and then waits for memory.
             return Ok(Chunk::Events {
                 changes: vec![],

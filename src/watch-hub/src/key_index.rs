@@ -10,8 +10,8 @@ use std::{
 
 use bytes::Bytes;
 
-use base::types::KeyRange;
 use interval_tree::{IntervalTree, Span};
+use orrery_types::KeyRange;
 
 /// A set of `(range, id)` pairs, queried by key.
 ///

@@ -55,13 +55,11 @@ use crate::{
     responses::ResponseLimits,
     stream::Stream,
 };
-use base::{
-    memory::Pressure,
-    proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
-    types::{KeyRange, Revision},
-};
-use storage::Storage;
-use store::mvcc::{self, Events, View};
+use orrery_memory::Pressure;
+use orrery_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
+use orrery_storage::Storage;
+use orrery_tables::mvcc::{self, Events, View};
+use orrery_types::{KeyRange, Revision};
 
 /// All events of one revision.
 #[derive(Clone, Debug)]
@@ -228,7 +226,7 @@ impl WatchHub {
     /// Returns the size of a history read, which a stream holds until its client has received it.
     fn read_bytes(&self) -> usize {
         let bytes = self.inner.limits.read_bytes;
-        if base::memory::pressure() == Pressure::Low { bytes } else { bytes.div_ceil(16) }
+        if orrery_memory::pressure() == Pressure::Low { bytes } else { bytes.div_ceil(16) }
     }
 
     fn subscribe(&self) -> Subscription {

@@ -12,11 +12,9 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::{Batch, LIMITS, Limits, WatchHub, event_batch::key, history::History};
-use base::{
-    proto::mvccpb::{Event, KeyValue, event::EventType},
-    types::{KeyRange, Revision, SubRevision},
-};
-use store::mvcc::{self, Change};
+use orrery_proto::mvccpb::{Event, KeyValue, event::EventType};
+use orrery_tables::mvcc::{self, Change};
+use orrery_types::{KeyRange, Revision, SubRevision};
 
 /// An in-memory key space. Cheap to clone.
 #[derive(Clone, Default)]

@@ -2,8 +2,9 @@
 
 use futures::future::BoxFuture;
 
-use base::{proto::etcdserverpb::WatchResponse, types::KeyRange};
-use storage::metering::Meter;
+use orrery_proto::etcdserverpb::WatchResponse;
+use orrery_storage::metering::Meter;
+use orrery_types::KeyRange;
 
 /// Accounts for the work of one stream.
 pub trait Metering: Send + Sync {

@@ -11,7 +11,7 @@ use crate::{
     feed::{Feed, FeedLimits, Gap},
     key_index::KeyIndex,
 };
-use base::types::KeyRange;
+use orrery_types::KeyRange;
 
 /// Member-local stream id; never reused.
 pub(crate) type StreamId = u64;
@@ -91,7 +91,7 @@ impl Registry {
             return;
         }
         // A revision must not be kept from its watchers by its own size.
-        let pressure = base::memory::pressure();
+        let pressure = orrery_memory::pressure();
         let shared = SharedBatch::new(batch.revision, batch.events, |i, _| prev_kv[i]);
         let shared = Arc::new(shared);
         for id in receivers {

@@ -9,10 +9,8 @@ use crate::{
     key_index::KeyIndex,
     watcher::{Watcher, fragments, response},
 };
-use base::{
-    proto::{SharedEvent, etcdserverpb::WatchResponse},
-    types::Revision,
-};
+use orrery_proto::{SharedEvent, etcdserverpb::WatchResponse};
+use orrery_types::Revision;
 
 /// Limits on the number and size of responses built from a stream's backlog.
 #[derive(Clone, Copy, Debug)]

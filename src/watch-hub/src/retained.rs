@@ -9,7 +9,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 use crate::history::History;
-use base::{sync::watch, types::Revision};
+use orrery_concurrency::watch;
+use orrery_types::Revision;
 
 /// Number of compactions whose history is kept. Each snapshot delays the release of disk space.
 const VIEWS_MAX: usize = 4;

@@ -15,9 +15,9 @@ use crate::{
     retained::SharedView,
     stream::{INLINE_LOOKUPS_MAX, Stream},
 };
-use base::proto::etcdserverpb::{WatchRequest, WatchResponse};
-use storage::{metering::measure, off_thread};
-use store::mvcc::Error;
+use orrery_proto::etcdserverpb::{WatchRequest, WatchResponse};
+use orrery_storage::{metering::measure, off_thread};
+use orrery_tables::mvcc::Error;
 
 /// A client's watch stream. Closed on drop.
 pub struct Session {
@@ -233,10 +233,8 @@ mod tests {
 
     use super::*;
     use crate::{Limits, feed::FeedLimits, memory::MemStore, responses::ResponseLimits};
-    use base::{
-        proto::etcdserverpb::{WatchCreateRequest, watch_request::RequestUnion},
-        types::Revision,
-    };
+    use orrery_proto::etcdserverpb::{WatchCreateRequest, watch_request::RequestUnion};
+    use orrery_types::Revision;
 
     /// Watches all keys with `prev_kv`.
     async fn watch_all(hub: &WatchHub) -> Session {
@@ -342,7 +340,7 @@ mod tests {
         put("changed");
         for session in sessions {
             let response = session.await.unwrap();
-            let has_prev = |event: &base::proto::SharedEvent| {
+            let has_prev = |event: &orrery_proto::SharedEvent| {
                 event.prev_kv.as_ref().is_some_and(|kv| kv.value == "created")
             };
             assert_eq!(response.events.len(), keys.len());

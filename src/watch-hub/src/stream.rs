@@ -24,12 +24,10 @@ use crate::{
     responses::{ResponseBuilder, ResponseLimits},
     watcher::{INVALID_WATCH_ID, Watcher, response},
 };
-use base::{
-    proto::etcdserverpb::{
-        WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
-    },
-    types::{KeyRange, Revision},
+use orrery_proto::etcdserverpb::{
+    WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
+use orrery_types::{KeyRange, Revision};
 
 /// Cancel reasons for rejected watchers. Identical to etcd's, because clients compare them.
 pub(super) mod reasons {

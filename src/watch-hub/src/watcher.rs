@@ -5,16 +5,14 @@ use std::mem;
 use prost::{Message, encoding};
 
 use crate::event_batch::SharedBatch;
-use base::{
-    proto::{
-        SharedEvent,
-        etcdserverpb::{
-            ResponseHeader, WatchCreateRequest, WatchResponse, watch_create_request::FilterType,
-        },
-        mvccpb::{Event, event::EventType},
+use orrery_proto::{
+    SharedEvent,
+    etcdserverpb::{
+        ResponseHeader, WatchCreateRequest, WatchResponse, watch_create_request::FilterType,
     },
-    types::{KeyRange, Revision},
+    mvccpb::{Event, event::EventType},
 };
+use orrery_types::{KeyRange, Revision};
 
 /// The watch id of rejected creates and of stream-wide progress responses.
 pub const INVALID_WATCH_ID: i64 = -1;
@@ -159,7 +157,7 @@ fn field_size(length: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::mvccpb::KeyValue;
+    use orrery_proto::mvccpb::KeyValue;
 
     /// Fragments events with the given value sizes, and checks the value sizes in each fragment.
     #[track_caller]

@@ -12,7 +12,7 @@ use axum::{
 use tower::ServiceExt;
 
 use crate::text;
-use api::grpc::CertificateName;
+use orrery_api::grpc::CertificateName;
 
 /// A set of allowed names, or a wildcard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

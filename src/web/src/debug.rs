@@ -15,7 +15,7 @@ use axum::{
 use serde_json::{Map, json};
 
 use crate::{get_only, process, text};
-use member::Node;
+use orrery_member::Node;
 
 /// The debug endpoints that are served in addition to `/debug/vars`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ async fn variables(State(node): State<Node>) -> Response {
 /// Returns the process's command line with secrets redacted, as the endpoints are unauthenticated.
 fn command_line() -> Vec<String> {
     let line = fs::read("/proc/self/cmdline").unwrap_or_default();
-    base::secrets::redact_arguments(String::from_utf8_lossy(&line).split_terminator('\0'))
+    orrery_input::secrets::redact_arguments(String::from_utf8_lossy(&line).split_terminator('\0'))
 }
 
 const INDEX: &str = "/debug/pprof/

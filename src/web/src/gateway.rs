@@ -29,7 +29,7 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 use tonic::{Code, codegen::http::uri::PathAndQuery};
 
 use self::{call::Call, error::GatewayError, paths::PATHS};
-use base::proto::CLIENT_API;
+use orrery_proto::CLIENT_API;
 
 /// Approximate upper bound on the size of JSON relative to protobuf: base64 adds a third, numbers
 /// grow slightly, and field names are added.
@@ -157,7 +157,7 @@ mod tests {
     use tower::ServiceExt;
 
     use super::*;
-    use base::proto::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
+    use orrery_proto::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
 
     #[test]
     fn every_path_has_descriptor() {

@@ -14,10 +14,11 @@ use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tracing::warn;
 
 use crate::{get_only, text};
-use base::{metrics, proto::health::Condition, telemetry::Family};
-use member::{Node, ServingMode};
-use node::{Error, Freshness, ReadView, Service};
-use store::alarm::{Alarm, Kind};
+use orrery_member::{Node, ServingMode};
+use orrery_proto::health::Condition;
+use orrery_requests::{Error, Freshness, ReadView, Service};
+use orrery_tables::alarm::{Alarm, Kind};
+use orrery_telemetry::{Family, metrics};
 
 /// A health check.
 #[derive(Clone, Debug, PartialEq, Eq)]

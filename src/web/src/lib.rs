@@ -29,10 +29,10 @@ pub use self::{
     metrics::{Feature, Metrics},
     waiting::router as waiting_router,
 };
-use api::grpc::version;
-use member::Node;
-use node::VersionInfo;
-use store::membership::Versions;
+use orrery_api::grpc::version;
+use orrery_member::Node;
+use orrery_requests::VersionInfo;
+use orrery_tables::membership::Versions;
 
 /// Options for the HTTP routes of a client URL.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub struct Options {
 }
 
 /// Builds the HTTP routes of a client URL, including the JSON gateway to `grpc`, the router from
-/// [`api::grpc::build_routes`].
+/// [`orrery_api::grpc::build_routes`].
 pub fn router(node: &Node, grpc: &Router, metrics: Arc<Metrics>, options: Options) -> Router {
     let status = node.status.clone();
     let routes = metrics_router(node, metrics)

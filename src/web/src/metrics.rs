@@ -23,17 +23,14 @@ use prometheus_client::{
 use crate::{
     exposition::Format, gzip, health::HealthMetrics, process::ProcessCollector, zero_metrics,
 };
-use api::{compute, grpc::version};
-use base::{
-    metrics,
-    sync::watch,
-    telemetry::{Family, Histogram, METRICS, Registrar},
-    tls::LoadedCertificates,
-    types::{Identity, MemberId, Revision, Version},
-};
-use member::{Node, Status};
-use node::{Freshness, Quota, WatchStats};
-use store::alarm::{Alarm, Alarms};
+use orrery_api::{compute, grpc::version};
+use orrery_concurrency::watch;
+use orrery_member::{Node, Status};
+use orrery_requests::{Freshness, Quota, WatchStats};
+use orrery_tables::alarm::{Alarm, Alarms};
+use orrery_telemetry::{Family, Histogram, METRICS, Registrar, metrics};
+use orrery_tls::LoadedCertificates;
+use orrery_types::{Identity, MemberId, Revision, Version};
 
 /// The registry of the process, and gauges that are set at each scrape.
 pub struct Metrics {

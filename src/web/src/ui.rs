@@ -28,15 +28,12 @@ use sha2::{Digest, Sha256};
 
 use self::{graphs::Colours, overview::PageData};
 use crate::{get_only, text};
-use api::{compute, grpc::request_credentials};
-use base::{
-    health::Observation,
-    kubernetes,
-    proto::{care::HistoryRequest, diagnosis::Depth, mark::now_ms},
-    types::KeyRange,
-};
-use member::{Node, ServingMode};
-use node::{Error, Freshness};
+use orrery_api::{compute, grpc::request_credentials};
+use orrery_diagnosis::Observation;
+use orrery_member::{Node, ServingMode};
+use orrery_proto::{care::HistoryRequest, diagnosis::Depth, mark::now_ms};
+use orrery_requests::{Error, Freshness};
+use orrery_types::KeyRange;
 
 const NOT_CAUGHT_UP: &str = "This member has not caught up with its cluster yet.\n";
 
@@ -91,7 +88,9 @@ async fn require_root(State(node): State<Node>, request: Request, next: Next) ->
             }
             next.run(request).await
         }
-        Err(node::Error::Refused(reason)) => text(StatusCode::SERVICE_UNAVAILABLE, reason + "\n"),
+        Err(orrery_requests::Error::Refused(reason)) => {
+            text(StatusCode::SERVICE_UNAVAILABLE, reason + "\n")
+        }
         Err(_) => {
             let challenge = (header::WWW_AUTHENTICATE, r#"Basic realm="Orrery", charset="UTF-8""#);
             let message = "This page requires the root role.\n".to_owned();
@@ -168,7 +167,7 @@ fn refuse_unreliable_keys(node: &Node) -> Option<Response> {
 /// Returns the key in the parameter `name`, or else the one that was entered in the form.
 fn key(query: Option<&str>, name: &str) -> Vec<u8> {
     let key = parameter(query, name);
-    if key.is_empty() { kubernetes::unquote(&parameter(query, "q")) } else { key }
+    if key.is_empty() { orrery_values::unquote(&parameter(query, "q")) } else { key }
 }
 
 /// Returns a query parameter, or nothing. `Query` would coerce a binary key to UTF-8.

@@ -3,7 +3,7 @@
 use axum::{Router, extract::Request, http::StatusCode};
 
 use super::{health::health_line, text};
-use base::sync::watch;
+use orrery_concurrency::watch;
 
 /// Returns the only routes of a waiting member. All but `/livez` fail with the current `reason`.
 pub fn router(reason: watch::Receiver<String>) -> Router {

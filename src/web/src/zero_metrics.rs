@@ -2,7 +2,7 @@
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
-use base::telemetry::{Histogram, Registrar};
+use orrery_telemetry::{Histogram, Registrar};
 
 /// Counters of the v2 store, which etcd 3.7 still exports, and of the gRPC proxy, which is a
 /// separate process.

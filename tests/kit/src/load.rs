@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base::proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
+use orrery_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 use tokio::{
     sync::watch,
     task::{JoinHandle, JoinSet},

@@ -10,7 +10,7 @@ const SERVER_MODULE: &str = "go.etcd.io/etcd/server/v3 v";
 pub fn etcd() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     let cached = || {
-        let (_, rest) = include_str!("../go.mod").split_once(SERVER_MODULE)?;
+        let (_, rest) = include_str!("../../go.mod").split_once(SERVER_MODULE)?;
         let version = rest.split_whitespace().next()?;
         let built = variable("HOME")?.join(format!(".cache/orrery/peers/etcd-{version}/etcd"));
         built.is_file().then_some(built)

@@ -100,7 +100,7 @@ pub fn save<T: Serialize>(file: &Path, record: &Record<T>) -> Result<()> {
         Some(index) => lines[index] = line,
         None => lines.push(line),
     }
-    base::fs::write_atomic(file, lines.join("\n") + "\n", 0o644)
+    orrery_fs::write_atomic(file, lines.join("\n") + "\n", 0o644)
         .with_context(|| file.display().to_string())
 }
 

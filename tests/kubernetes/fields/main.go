@@ -1,4 +1,4 @@
-// Fields prints the numbers and names of the fields of Kubernetes' stable kinds, as src/base/kubernetes/protobuf.rs reads
+// Fields prints the numbers and names of the fields of Kubernetes' stable kinds, as src/values/src/protobuf.rs reads
 // them.
 package main
 

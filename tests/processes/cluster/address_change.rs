@@ -5,7 +5,7 @@ use std::fs;
 use etcd_client::GetOptions;
 use tokio::net::TcpStream;
 
-use testkit::{
+use orrery_testkit::{
     directory::copy,
     members::Cluster,
     port::Port,

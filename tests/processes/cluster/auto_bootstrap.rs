@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::listed::Listed;
-use testkit::wait::until;
+use orrery_testkit::wait::until;
 
 const ALL: [usize; 3] = [0, 1, 2];
 

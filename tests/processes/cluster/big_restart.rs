@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{Client, Txn, TxnOp};
 use tokio::task::JoinSet;
 
-use testkit::{
+use orrery_testkit::{
     machine,
     members::{Cluster, Setup, client},
     wait::until,

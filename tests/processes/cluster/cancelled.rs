@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions, LockOptions};
 
-use base::fs::stall::{Stall, StallControl, SyncDelay};
-use testkit::{
+use orrery_fs::stall::{Stall, StallControl, SyncDelay};
+use orrery_testkit::{
     http,
     members::{Cluster, Setup},
     wait::{DEADLINE, expect, until},

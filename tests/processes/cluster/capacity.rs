@@ -6,7 +6,7 @@ use etcd_client::GetOptions;
 use rand::Rng;
 
 use super::listed::Listed;
-use testkit::wait::until;
+use orrery_testkit::wait::until;
 
 /// Waits until `count` members show `expected`.
 async fn shows(listed: &Listed, count: usize, expected: &str) {

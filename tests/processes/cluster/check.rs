@@ -7,7 +7,7 @@ use etcd_client::GetOptions;
 use tokio::{sync::watch, time::timeout};
 
 use crate::cluster::traffic::{Change, PREFIX, Record, watch_all};
-use testkit::{members::Cluster, wait::DEADLINE};
+use orrery_testkit::{members::Cluster, wait::DEADLINE};
 
 /// Returns a description of each violation. All members must be running.
 pub(crate) async fn violations(cluster: &Cluster, record: &Record) -> Vec<String> {

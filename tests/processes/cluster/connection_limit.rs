@@ -2,7 +2,7 @@
 
 use tokio::net::TcpStream;
 
-use testkit::{http, members::Setup};
+use orrery_testkit::{http, members::Setup};
 
 const OPEN_FILES: u32 = 400;
 

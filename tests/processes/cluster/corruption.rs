@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use etcd_client::{AlarmAction, AlarmType, Client};
-use storage::{Location, Rows, Storage, tables::Table};
+use orrery_storage::{Location, Rows, Storage, tables::Table};
 
 use super::members::{Cluster, Setup, tests_etcd};
-use testkit::wait::{expect, until};
+use orrery_testkit::wait::{expect, until};
 
 /// Starts 3 members with 10 keys. Returns `None` if the server under test is etcd.
 async fn cluster(flags: &[&str]) -> Option<Cluster> {
     if tests_etcd() {
-        testkit::machine::skip("etcd has another storage engine");
+        orrery_testkit::machine::skip("etcd has another storage engine");
         return None;
     }
     let mut setup = Setup::new(3).with_stable_leader();

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use testkit::members::{Cluster, Setup};
+use orrery_testkit::members::{Cluster, Setup};
 
 /// Starts `setup`, and writes the key `a`.
 async fn start_with_key(setup: Setup) -> Cluster {
@@ -139,7 +139,7 @@ async fn data_that_a_forced_start_has_excluded_is_kept_as_such() {
 async fn no_cluster_begins_beside_data_that_was_set_aside() {
     let mut cluster = start_with_key(Setup::new(1)).await;
     cluster.stop(0).await;
-    let aside = base::data_dir::quarantine(cluster.data_dir(0), None).unwrap();
+    let aside = orrery_data_dir::quarantine(cluster.data_dir(0), None).unwrap();
     assert_refuses(&mut cluster, "has data that was set aside").await;
 
     let member = cluster.data_dir(0).join("member");
@@ -155,7 +155,7 @@ async fn restored_directory_replaces_a_member_but_is_not_merged_with_it() {
     let [saved, restored, old] =
         ["saved.db", "restored", "old"].map(|name| cluster.data_dir(0).with_file_name(name));
     let snapshot = |arguments: &[&str]| {
-        let mut command = Command::new(testkit::orrery());
+        let mut command = Command::new(orrery_testkit::orrery());
         let output = command.arg("snapshot").args(arguments).arg(&saved).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };

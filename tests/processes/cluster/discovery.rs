@@ -2,7 +2,7 @@
 
 use etcd_client::PutOptions;
 
-use testkit::{
+use orrery_testkit::{
     machine,
     members::{Cluster, Setup},
 };

@@ -12,7 +12,7 @@ use std::{
 
 use tempfile::TempDir;
 
-use testkit::{
+use orrery_testkit::{
     directory::{copy, crash_copy},
     http,
     members::{Cluster, Setup, server_under_test},
@@ -308,7 +308,7 @@ async fn member_with_minority_digest_exits() {
     cluster.set_environment(&[("FAILPOINTS", "value-changed=return")]);
     cluster.restart(&[outlier]).await.unwrap();
     if !cluster.startup_log(outlier).await.contains("failpoint enabled") {
-        return testkit::machine::skip("the server under test has no failpoints");
+        return orrery_testkit::machine::skip("the server under test has no failpoints");
     }
     put(&cluster, leader, "to be changed").await;
     assert!(!cluster.wait_exit(outlier).await.success());

@@ -1,7 +1,7 @@
 //! A member that has not caught up since its start must not answer from its store, which is empty
 //! or may be older than before.
 
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         MemberListRequest, RangeRequest, SnapshotRequest, StatusRequest,
         cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
@@ -14,7 +14,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use testkit::{
+use orrery_testkit::{
     members::{Cluster, Setup},
     wait::{DEADLINE, expect, until},
 };
@@ -95,7 +95,7 @@ async fn crash_without_quorum_undoes_no_change_of_access() {
     client.auth_enable().await.unwrap();
     let (endpoint, file) = (cluster.endpoint(0), cluster.data_dir(0).with_file_name("saved.db"));
     let exit_status = |arguments: &[&str]| {
-        let mut command = std::process::Command::new(testkit::orrery());
+        let mut command = std::process::Command::new(orrery_testkit::orrery());
         command.args(arguments).args(["--endpoints", &endpoint]).output().unwrap().status.code()
     };
     cluster.kill(&[1, 2]);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use testkit::{
+use orrery_testkit::{
     directory::copy,
     machine,
     members::{Cluster, client},

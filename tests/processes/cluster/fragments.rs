@@ -1,17 +1,17 @@
 //! Tests of oversized watch responses, with and without fragmentation.
 
-use base::proto::etcdserverpb::{
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use orrery_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
     WatchResponse, kv_client::KvClient, request_op::Request, watch_client::WatchClient,
     watch_request::RequestUnion,
 };
-use bytes::Bytes;
-use futures::{StreamExt, stream};
 use prost::Message;
 use tokio::time::timeout;
 use tonic::{Streaming, transport::Channel};
 
-use testkit::{members::Setup, wait::DEADLINE};
+use orrery_testkit::{members::Setup, wait::DEADLINE};
 
 const MIB: usize = 1 << 20;
 

@@ -7,7 +7,7 @@ use etcd_client::{
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use testkit::{
+use orrery_testkit::{
     disk::Disk,
     machine::skip,
     members::{Cluster, Setup},

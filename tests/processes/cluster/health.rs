@@ -2,12 +2,12 @@
 
 use std::{process::Command, time::Duration};
 
-use base::proto::etcdserverpb::{
+use futures::{StreamExt, channel::mpsc, stream};
+use orrery_proto::etcdserverpb::{
     LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
     kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
     watch_request::RequestUnion,
 };
-use futures::{StreamExt, channel::mpsc, stream};
 use serde_json::Value;
 use tonic::{Code, Request, Status, transport::Channel};
 use tonic_health::pb::{
@@ -15,7 +15,7 @@ use tonic_health::pb::{
 };
 
 use super::stalls::one_stalling;
-use testkit::{
+use orrery_testkit::{
     http,
     members::Cluster,
     wait::{DEADLINE, until},
@@ -86,7 +86,8 @@ async fn check_stalled_leader(trigger: &str, backlog_mib: usize, condition: &str
 
     until("the status", async || {
         let arguments = ["status", "-w", "json", "--endpoints", &cluster.endpoint(1)];
-        let output = Command::new(testkit::orrery()).args(arguments).env_clear().output().unwrap();
+        let output =
+            Command::new(orrery_testkit::orrery()).args(arguments).env_clear().output().unwrap();
         let json: Value = serde_json::from_slice(&output.stdout).unwrap();
         let mut findings = json["findings"].as_array().unwrap().iter();
         let is_named = findings.any(|finding| finding["code"] == "disk-stalled")
@@ -97,7 +98,8 @@ async fn check_stalled_leader(trigger: &str, backlog_mib: usize, condition: &str
     .await;
 
     let arguments = ["upgrade", "check", "--endpoints", &cluster.endpoint(1)];
-    let output = Command::new(testkit::orrery()).args(arguments).env_clear().output().unwrap();
+    let output =
+        Command::new(orrery_testkit::orrery()).args(arguments).env_clear().output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(!output.status.success() && report.contains("m0 does not"), "{report}");
 }

@@ -2,7 +2,7 @@
 
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
-use testkit::members::Cluster;
+use orrery_testkit::members::Cluster;
 
 /// A limit that closes connections silently is hard to diagnose. For example, h2 closes a
 /// connection with too many small unread frames, which without read-ahead costs a client with

@@ -4,18 +4,18 @@ mod garbage;
 mod mutation;
 mod raw_call;
 
-use base::proto::etcdserverpb::{
+use bytes::Bytes;
+use orrery_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient, lease_client::LeaseClient,
     request_op, watch_client::WatchClient, watch_request,
 };
-use bytes::Bytes;
 use prost::Message;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use self::raw_call::{KV_PUT, KV_RANGE, KV_TXN, UNARY_METHODS, call};
-use testkit::{members::Cluster, wait::DEADLINE};
+use orrery_testkit::{members::Cluster, wait::DEADLINE};
 
 /// Mutated messages for each method.
 const MUTATIONS: u64 = 300;
@@ -187,7 +187,7 @@ async fn cancels_watch_with_negative_revision() {
 async fn responds_to_mutated_messages() {
     let cluster = Cluster::start(1).await;
     let channel = cluster.channel(0).await;
-    let seed = testkit::seed();
+    let seed = orrery_testkit::seed();
     for (method, valid) in UNARY_METHODS {
         for case in 0..MUTATIONS {
             let message = mutation::mutate(&valid(), seed + case);

@@ -5,7 +5,7 @@ use crate::cluster::{
     check,
     traffic::{Record, Traffic},
 };
-use testkit::{machine, members::Cluster};
+use orrery_testkit::{machine, members::Cluster};
 
 /// Writes between test steps, so that each fault hits live traffic.
 const SOME_WRITES: u64 = 100;

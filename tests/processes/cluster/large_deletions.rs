@@ -4,7 +4,7 @@ use etcd_client::{
     Client, DeleteOptions, EventType, GetOptions, PutOptions, Txn, TxnOp, WatchOptions,
 };
 
-use testkit::members::Cluster;
+use orrery_testkit::members::Cluster;
 
 const KEYS: i64 = 5_000;
 const KEYS_PER_TXN: i64 = 100;

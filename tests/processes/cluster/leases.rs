@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{GetOptions, PutOptions};
 use futures::future::join_all;
 
-use testkit::{
+use orrery_testkit::{
     machine::announce,
     members::{Cluster, Setup},
     wait::DEADLINE,
@@ -43,7 +43,7 @@ async fn check_grants_visible(rounds: usize) {
 
 /// Generates write load, so that members apply at different speeds.
 async fn write(endpoint: String) {
-    let mut client = testkit::members::client(&endpoint).await;
+    let mut client = orrery_testkit::members::client(&endpoint).await;
     let value = vec![0; 20_000];
     for round in (0..100).cycle() {
         client.put(format!("{endpoint}/{round}"), value.clone(), None).await.unwrap();

@@ -1,6 +1,8 @@
 //! Tests of `--max-request-bytes` and `--max-txn-ops`: the exact limits and error messages.
 
-use base::proto::{
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use orrery_proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
         WatchCreateRequest, WatchRequest, WatchResponse, compare::TargetUnion, kv_client::KvClient,
@@ -9,12 +11,10 @@ use base::proto::{
     v3electionpb::{CampaignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
-use bytes::Bytes;
-use futures::{StreamExt, stream};
 use prost::Message;
 use tonic::{Code, Status, transport::Channel};
 
-use testkit::members::{Cluster, Setup};
+use orrery_testkit::members::{Cluster, Setup};
 
 const REQUEST_BYTES_MAX: usize = 100_000;
 

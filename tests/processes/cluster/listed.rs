@@ -9,7 +9,7 @@ use std::{
 use etcd_client::GetOptions;
 use tempfile::TempDir;
 
-use testkit::{
+use orrery_testkit::{
     http,
     members::{Cluster, Setup},
     wait::until,
@@ -62,7 +62,7 @@ impl Listed {
 
     /// Runs a tool against all members.
     pub(crate) async fn tool(&self, arguments: &str) -> Output {
-        let mut command = Command::new(testkit::orrery());
+        let mut command = Command::new(orrery_testkit::orrery());
         command
             .args(arguments.split(' '))
             .env("ETCDCTL_ENDPOINTS", self.cluster.endpoints().join(","));

@@ -1,16 +1,16 @@
 //! Memory usage of many concurrent large ranges, as when API servers start together.
 
 use axum::body::{Body, BodyDataStream};
-use base::proto::etcdserverpb::RangeRequest;
 use bytes::{BufMut, Bytes, BytesMut};
 use etcd_client::{Txn, TxnOp};
 use futures::{StreamExt, future::join_all};
+use orrery_proto::etcdserverpb::RangeRequest;
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use testkit::{
+use orrery_testkit::{
     machine::{announce, exclusive, peak_resident_bytes, resident_bytes},
     members::Cluster,
     wait::{expect, until},

@@ -5,7 +5,7 @@ use std::{future::Future, process::ExitStatus, time::Instant};
 use etcd_client::{Error, Member, MemberAddOptions};
 
 use crate::cluster::{check, traffic::Traffic};
-use testkit::{
+use orrery_testkit::{
     load::{LIGHT, Load},
     machine,
     members::{Cluster, Setup, client},

@@ -13,7 +13,7 @@ use etcd_client::{GetOptions, Txn, TxnOp};
 use futures::{StreamExt, stream};
 use rand::Rng;
 
-use testkit::{
+use orrery_testkit::{
     http, machine,
     members::{Cluster, Setup},
 };

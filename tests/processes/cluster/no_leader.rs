@@ -2,16 +2,16 @@
 
 use std::process::Command;
 
-use base::proto::etcdserverpb::{
+use futures::{StreamExt, stream};
+use orrery_proto::etcdserverpb::{
     LeaseKeepAliveRequest, PutRequest, RangeRequest, StatusRequest, WatchCreateRequest,
     WatchRequest, WatchResponse, kv_client::KvClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
-use futures::{StreamExt, stream};
 use tokio::time::timeout;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-use testkit::{
+use orrery_testkit::{
     members::Cluster,
     wait::{DEADLINE, expect, until},
 };
@@ -115,7 +115,7 @@ async fn snapshot_without_quorum_is_saved_only_as_stale() {
     cluster.kill(&[1, 2]);
     let file = cluster.data_dir(0).with_file_name("saved.db");
     let save = |flags: &[&str]| {
-        let mut command = Command::new(testkit::orrery());
+        let mut command = Command::new(orrery_testkit::orrery());
         command.args(["snapshot", "save", "--endpoints", &cluster.endpoint(0)]);
         command.arg(&file).args(flags).output().unwrap()
     };

@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 const WARNING: &str = "a client's certificate may pass as a peer's";
 

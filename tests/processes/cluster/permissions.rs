@@ -9,7 +9,7 @@ use std::{
 use nix::sys::stat::{Mode, umask};
 use tempfile::TempDir;
 
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 /// Lists a directory recursively. Follows symlinks and skips files that disappear.
 fn tree(dir: &Path) -> Vec<PathBuf> {

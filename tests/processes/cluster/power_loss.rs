@@ -9,7 +9,7 @@ use std::{
 use tokio::time::timeout;
 
 use crate::cluster::{check, traffic::Traffic};
-use testkit::{
+use orrery_testkit::{
     disk::Disk,
     machine,
     members::{Cluster, Setup, server_under_test},

@@ -3,7 +3,7 @@
 use std::{cell::Cell, fs, path::Path};
 
 use super::listed::Listed;
-use testkit::wait::{expect, until};
+use orrery_testkit::wait::{expect, until};
 
 async fn start(flags: &[&str]) -> Listed {
     let mut listed = Listed::prepare(3, 3);

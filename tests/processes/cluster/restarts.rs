@@ -1,11 +1,11 @@
 //! Tests of rolling restarts, and of restarts before bootstrap has completed.
 
-use base::proto::diagnosis::{
+use orrery_proto::diagnosis::{
     DiagnoseRequest, DiagnoseResponse, diagnosis_client::DiagnosisClient,
 };
 use tonic::{Response, transport::Channel};
 
-use testkit::{
+use orrery_testkit::{
     machine,
     members::{Cluster, Setup},
     rolling_restart::roll,

@@ -6,8 +6,8 @@ use super::{
     auto_bootstrap::{wait_for_backup, wipe},
     listed::Listed,
 };
-use base::proto::mark::{format_time, now_ms};
-use testkit::wait::until;
+use orrery_proto::mark::{format_time, now_ms};
+use orrery_testkit::wait::until;
 
 /// Starts a cluster whose backup has the key `k1` at revision 2.
 async fn backed_up(members: &[usize]) -> Listed {
@@ -215,9 +215,10 @@ async fn recovery_refuses_a_survivor_that_is_behind_the_backup() {
 
 #[tokio::test]
 async fn restored_cluster_does_not_adopt_a_wrong_backup_key() {
-    let (listed, mut copy) = (backed_up(&[0]).await, testkit::members::Setup::new(1).prepare());
+    let (listed, mut copy) =
+        (backed_up(&[0]).await, orrery_testkit::members::Setup::new(1).prepare());
     let [to, key] = store_flags(&listed, "--backup-to");
-    let mut tool = tokio::process::Command::new(testkit::members::server_under_test());
+    let mut tool = tokio::process::Command::new(orrery_testkit::members::server_under_test());
     let output = tool.args(["backup", "restore", &to, &key]).args(copy.identity_flags(0)).output();
     let output = output.await.unwrap();
     assert!(output.status.success(), "{output:?}");

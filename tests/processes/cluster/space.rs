@@ -7,7 +7,7 @@ use etcd_client::{
 };
 
 use super::members::{Cluster, Setup};
-use testkit::{
+use orrery_testkit::{
     disk::Disk,
     http,
     wait::{expect, until},
@@ -203,7 +203,7 @@ async fn full_disk_raises_alarm_without_crash() {
     let root = setup.data_dirs[0].parent().unwrap().to_owned();
     let disk = match Disk::create(&root, "small", 2) {
         Ok(disk) => disk,
-        Err(err) => return testkit::machine::skip(&format!("no disk: {err}")),
+        Err(err) => return orrery_testkit::machine::skip(&format!("no disk: {err}")),
     };
     setup.data_dirs[0] = disk.path().join("data");
     setup.flags.push("--auto-disarm-nospace".to_owned());

@@ -7,7 +7,7 @@ use etcd_client::{Client, ConnectOptions, LeaseKeepAliveStream, LeaseKeeper, Put
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use testkit::{
+use orrery_testkit::{
     http,
     machine::skip,
     members::{Cluster, Setup},

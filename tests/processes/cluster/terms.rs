@@ -3,7 +3,7 @@
 
 use etcd_client::{Client, GetOptions, Txn, TxnOp};
 
-use testkit::{
+use orrery_testkit::{
     machine::skip,
     members::Setup,
     wait::{expect, until},

@@ -1,6 +1,6 @@
 //! Tests of changing the election timing of a running cluster under load.
 
-use testkit::{
+use orrery_testkit::{
     http,
     load::{LIGHT, Load},
     members::{Cluster, Setup},

@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use testkit::{
+use orrery_testkit::{
     members::client,
     wait::{DEADLINE, expect, until},
 };

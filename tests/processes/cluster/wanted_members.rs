@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::listed::Listed;
-use testkit::load::{LIGHT, Load};
+use orrery_testkit::load::{LIGHT, Load};
 
 const NOT_WANTED: &str = "removed from the cluster: this member is not wanted";
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use etcd_client::{WatchOptions, WatchStream};
 
-use testkit::{
+use orrery_testkit::{
     machine::{announce, peak_resident_bytes},
     members::Cluster,
 };

@@ -6,9 +6,9 @@ use super::{
     auto_bootstrap::{wait_for_backup, wipe},
     listed::Listed,
 };
-use backup::encryption::Keys;
-use base::proto::care::BackupCheckpoint;
-use testkit::wait::until;
+use orrery_backup::encryption::Keys;
+use orrery_proto::care::BackupCheckpoint;
+use orrery_testkit::wait::until;
 
 const PASSPHRASE: &str = "a passphrase with several words";
 const REFUSAL: &str = "line 1 is not hex or base64";

@@ -12,7 +12,7 @@ use std::{
 use tempfile::TempDir;
 
 use super::{invalid_input::run_failing, orrery};
-use testkit::{machine::skip, peers, wait::DEADLINE};
+use orrery_testkit::{machine::skip, peers, wait::DEADLINE};
 
 const FLAGS: &str = include_str!("../../golden/flags.txt");
 const ERRORS: &str = include_str!("../../golden/refusals.txt");

@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use base::proto::{
+use bytes::Bytes;
+use orrery_proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{
         AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest,
@@ -17,7 +18,6 @@ use base::proto::{
         cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
     },
 };
-use bytes::Bytes;
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataValue},

@@ -9,8 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base::proto::etcdserverpb::PutRequest;
 use bytes::Bytes;
+use orrery_proto::etcdserverpb::PutRequest;
 
 use super::{
     Target, announce,
@@ -23,7 +23,7 @@ use super::{
     server::{self, Server},
     shrink,
 };
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 /// Programs run in parallel. They mostly wait for etcd, which syncs watchers every 100 ms.
 const WORKERS: usize = 3;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, kv_client::KvClient,
     lease_client::LeaseClient,
 };
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tonic::{Code, transport::Channel};
 
 use super::{request::Request, run::Hook, script::Exchange, server::Server};
-use testkit::members::{Cluster, Setup};
+use orrery_testkit::members::{Cluster, Setup};
 
 /// On average, 1 in this many exchanges is preceded by a fault.
 const ONE_IN: u32 = 20;

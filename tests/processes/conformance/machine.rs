@@ -1,20 +1,18 @@
 //! Runs scripts against an in-process state machine, without the network, Raft or request
 //! validation.
 
-use base::{
-    proto::{
-        command::{Command, command::Operation},
-        etcdserverpb::{
-            HashKvResponse, LeaseGrantRequest, LeaseLeasesResponse, LeaseRevokeRequest,
-            LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
-        },
+use orrery_proto::{
+    command::{Command, command::Operation},
+    etcdserverpb::{
+        HashKvResponse, LeaseGrantRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseStatus,
+        LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
     },
-    types::{LeaseId, LogId, Revision},
 };
-use node::Error;
-use state_machine::{ApplyResult, Entry, Payload, Reply, StateMachine, View};
-use storage::{Location, Storage};
-use store::mvcc::compaction;
+use orrery_requests::Error;
+use orrery_state_machine::{ApplyResult, Entry, Payload, Reply, StateMachine, View};
+use orrery_storage::{Location, Storage};
+use orrery_tables::mvcc::compaction;
+use orrery_types::{LeaseId, LogId, Revision};
 use tonic::Status;
 
 use super::{

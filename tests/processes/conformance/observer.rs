@@ -1,6 +1,6 @@
 //! Client for the election `Observe` stream.
 
-use base::proto::v3electionpb::{LeaderRequest, LeaderResponse, election_client::ElectionClient};
+use orrery_proto::v3electionpb::{LeaderRequest, LeaderResponse, election_client::ElectionClient};
 use tokio::sync::mpsc;
 use tonic::Status;
 

@@ -1,6 +1,6 @@
 //! Translates a case's revisions and lease IDs into the server's.
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     Compare, RangeRequest, RequestOp, TxnRequest, compare::TargetUnion,
     request_op::Request as Operation,
 };

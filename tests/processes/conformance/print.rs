@@ -2,12 +2,12 @@
 
 use std::fmt::Display;
 
-use base::proto::etcdserverpb::{
+use bytes::Bytes;
+use orrery_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest,
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, compare::TargetUnion,
     request_op::Request as Operation,
 };
-use bytes::Bytes;
 
 use super::{
     request::{ACTIONS, CHOSEN, KINDS, OPTIONS, ORDERS, Request, TARGETS},

@@ -6,7 +6,8 @@
 //! never contended: each lease has its own. There are at most 12 keys, up to which etcd's sort is
 //! stable.
 
-use base::proto::{
+use bytes::Bytes;
+use orrery_proto::{
     etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest,
         PutRequest, RangeRequest, WatchCreateRequest, range_request::SortTarget,
@@ -14,7 +15,6 @@ use base::proto::{
     v3electionpb::CampaignRequest,
     v3lockpb::LockRequest,
 };
-use bytes::Bytes;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::{

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use base::proto::etcdserverpb::{
+use bytes::Bytes;
+use orrery_proto::etcdserverpb::{
     Compare, RequestOp, TxnRequest, compare::TargetUnion, request_op::Request as Operation,
 };
-use bytes::Bytes;
 
 use super::program::Generator;
 

@@ -2,7 +2,8 @@
 
 use std::str::FromStr;
 
-use base::proto::{
+use bytes::Bytes;
+use orrery_proto::{
     etcdserverpb::{
         AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
         LeaseTimeToLiveRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
@@ -10,7 +11,6 @@ use base::proto::{
     v3electionpb::{CampaignRequest, LeaderKey},
     v3lockpb::LockRequest,
 };
-use bytes::Bytes;
 
 use super::{
     auth,

@@ -1,6 +1,6 @@
 //! Formats responses as script lines.
 
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         AlarmMember, AlarmResponse, AlarmType, DeleteRangeResponse, HashKvResponse,
         LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse,

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         AlarmRequest, DeleteRangeRequest, HashKvRequest, LeaseKeepAliveRequest,
         LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, RangeRequest,
@@ -33,7 +33,7 @@ use super::{
     response::{self, Formatter, Lines},
     watch_stream::{WatchStream, stream_closed},
 };
-use testkit::wait::DEADLINE;
+use orrery_testkit::wait::DEADLINE;
 
 /// Maximum age of a lease in a random program, in seconds.
 pub(crate) const MAX_ELAPSED: i64 = 300;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use base::proto::etcdserverpb::{
+use bytes::Bytes;
+use orrery_proto::etcdserverpb::{
     LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
     request_op::Request as Operation,
 };
-use bytes::Bytes;
 
 use super::{
     program::Program,

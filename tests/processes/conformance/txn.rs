@@ -1,10 +1,10 @@
 //! Parser for transactions in scripts: one line per compare or operation, with 2 more spaces of
 //! indentation per nesting level.
 
-use base::proto::etcdserverpb::{
+use bytes::Bytes;
+use orrery_proto::etcdserverpb::{
     Compare, RequestOp, TxnRequest, compare::TargetUnion, request_op::Request as Operation,
 };
-use bytes::Bytes;
 
 use super::{
     request::{self, Args, lease_id},

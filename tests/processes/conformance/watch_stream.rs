@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
         watch_request::RequestUnion,
@@ -20,7 +20,7 @@ use super::{
     auth::Connection,
     response::{Formatter, Lines},
 };
-use testkit::{
+use orrery_testkit::{
     http,
     wait::{expect, until},
 };

@@ -4,7 +4,7 @@ use etcd_client::{AlarmAction, AlarmType, CompactionOptions};
 use tokio::time::timeout;
 
 use super::member::{Fault, Member};
-use testkit::wait::{DEADLINE, until};
+use orrery_testkit::wait::{DEADLINE, until};
 
 const VALUE_BYTES: usize = 1 << 20;
 

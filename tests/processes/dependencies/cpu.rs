@@ -1,7 +1,7 @@
 //! CPU-heavy requests run on threads that do not drive Raft.
 
 use super::member::Member;
-use testkit::http::{self, Request};
+use orrery_testkit::http::{self, Request};
 
 #[tokio::test]
 async fn heavy_requests_leave_the_runtime() {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::member::{Fault, Member};
-use testkit::{machine::resident_bytes, members::Setup, wait::until};
+use orrery_testkit::{machine::resident_bytes, members::Setup, wait::until};
 
 /// Checks that the member serves, names the dependency, and stops in order during `fault`.
 async fn tolerates(mut member: Member, fault: Fault, expected: &[&str]) -> Member {

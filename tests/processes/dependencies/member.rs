@@ -9,7 +9,7 @@ use nix::{
 use tempfile::TempDir;
 use tokio::{process::Command, time::timeout};
 
-use testkit::{
+use orrery_testkit::{
     members::{Cluster, Setup},
     tool,
     wait::{DEADLINE, until},
@@ -80,7 +80,7 @@ impl Member {
 
     /// Runs a command against the member, and returns its output on one line.
     pub(super) async fn run(&self, command: &str) -> Result<String, String> {
-        let mut orrery = Command::new(testkit::orrery());
+        let mut orrery = Command::new(orrery_testkit::orrery());
         orrery.args(command.split(' ')).args(["--endpoints", &self.cluster.endpoint(0)]);
         if let Some(dir) = &self.certificates {
             let flags = ["--cacert=ca.crt", "--cert=etcdclient.crt", "--key=etcdclient.key"];

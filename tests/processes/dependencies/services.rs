@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::member::{Fault, Member};
-use testkit::{
+use orrery_testkit::{
     members::Cluster,
     wait::{DEADLINE, until},
 };

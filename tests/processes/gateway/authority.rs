@@ -5,13 +5,13 @@ mod encoder;
 
 use std::sync::Arc;
 
+use orrery_testkit::seed;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use rustls::{
     ClientConfig, RootCertStore,
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, ServerName},
 };
-use testkit::seed;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,

@@ -5,7 +5,7 @@ use std::fs;
 use tempfile::TempDir;
 
 use super::Prometheus;
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 /// A peer certificate, which members load even if all their URLs are plaintext.
 pub(super) struct PeerFiles(TempDir);

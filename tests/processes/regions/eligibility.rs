@@ -5,7 +5,7 @@ use super::{
     EAST, JAPAN, Regions, WEST, configure, fail_over, failover, offline, online, priorities,
     recovery::wait_writable, regions, retry_change, start_three, wait_for, wait_leader_in,
 };
-use testkit::members::Cluster;
+use orrery_testkit::members::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn offline_region_does_not_lead() {

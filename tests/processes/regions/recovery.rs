@@ -3,15 +3,15 @@
 
 use std::process::{Command, Stdio};
 
-use base::proto::{
+use etcd_client::GetOptions;
+use futures::{StreamExt, stream};
+use orrery_proto::{
     etcdserverpb::{
         PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
         kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
     region::RegionsShowRequest,
 };
-use etcd_client::GetOptions;
-use futures::{StreamExt, stream};
 use tempfile::TempDir;
 use tonic::{Code, Request, Status, Streaming};
 
@@ -19,7 +19,7 @@ use crate::regions::{
     EAST, JAPAN, WEST, eligibility::pin_leader, enable_auth, priorities, regions, run_err, setup,
     start_three, tool, tool_at, wait_for, wait_leader_in, wait_published,
 };
-use testkit::{
+use orrery_testkit::{
     load::{LIGHT, Load},
     members::Cluster,
     wait::{expect, until, until_blocking},
@@ -156,7 +156,7 @@ fn check_dry_run(cluster: &Cluster) {
 /// connection to it.
 fn check_live_member_blocks_recovery(cluster: &Cluster) {
     let (dir, url) = (TempDir::new().unwrap(), cluster.endpoint(0));
-    let mut stand_in = Command::new(testkit::orrery())
+    let mut stand_in = Command::new(orrery_testkit::orrery())
         .arg(format!("--data-dir={}", dir.path().join("data").display()))
         .arg(format!("--listen-client-urls={url}"))
         .arg(format!("--advertise-client-urls={url}"))

@@ -1,14 +1,14 @@
 //! Tests of read replicas (`--role=read`).
 
-use base::proto::region::{RegionsShowResponse, Role};
 use etcd_client::{
     EventType, GetOptions, LeaseTimeToLiveOptions, MemberAddOptions, PutOptions, WatchOptions,
     WatchStream,
 };
+use orrery_proto::region::{RegionsShowResponse, Role};
 use tokio::time::timeout;
 
 use super::{REGIONS, members::Cluster, regions, setup, tool_at, wait_for};
-use testkit::wait::{DEADLINE, expect, until};
+use orrery_testkit::wait::{DEADLINE, expect, until};
 
 const WESTUS: &str = "westus";
 

@@ -1,7 +1,7 @@
 //! Tests with two data voters and a witness, each in its own region.
 
-use base::proto::region::{RegionsShowResponse, Role};
 use etcd_client::Client;
+use orrery_proto::region::{RegionsShowResponse, Role};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -12,7 +12,7 @@ use super::{
     EAST, JAPAN, REGIONS, WEST, configure, fail_over, members::Cluster, priorities, regions,
     retry_change, setup, wait_for, wait_leader_in, wait_published,
 };
-use testkit::wait::until;
+use orrery_testkit::wait::until;
 
 const WITNESS: usize = 2;
 

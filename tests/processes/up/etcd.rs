@@ -8,16 +8,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use orrery_testkit::{machine::skip, wait::until_blocking};
 use serde_json::json;
 use tempfile::TempDir;
-use testkit::{machine::skip, wait::until_blocking};
 
 const REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
 const ROUND_TRIPS: [[u64; 3]; 3] = [[1, 84, 158], [84, 1, 226], [158, 226, 1]];
 
 /// Returns the binary `name` from the directory of `$ETCD` or of the cached etcd.
 pub(crate) fn find_binary(name: &str) -> Option<PathBuf> {
-    let etcd = testkit::peers::etcd();
+    let etcd = orrery_testkit::peers::etcd();
     let binary = etcd.map(|etcd| etcd.with_file_name(name)).filter(|path| path.is_file());
     if binary.is_none() {
         skip(&format!("{name} on the emulated WAN: no etcd"));
@@ -58,7 +58,7 @@ fn spawn(command: &mut Command, log: &Path) -> Child {
 fn start_wan(dir: &Path, proxies: &[u16; 3], relay: u16, client: u16) -> Child {
     let hosts = REGIONS.map(|region| format!("*.{region}.demo.test")).join(",");
     let orrery = || {
-        let mut command = Command::new(testkit::orrery());
+        let mut command = Command::new(orrery_testkit::orrery());
         command.current_dir(dir);
         command
     };

@@ -5,11 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base::fs::stall::StallControl;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use orrery_fs::stall::StallControl;
 
 use super::{Cluster, measure::inject, orrery, text};
 

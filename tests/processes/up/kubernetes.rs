@@ -25,7 +25,7 @@ fn find_binaries() -> Option<PathBuf> {
     let path = std::env::var_os("KUBE_BIN").filter(|path| !path.is_empty()).map(PathBuf::from);
     let bin = path.or_else(cached);
     if bin.is_none() {
-        testkit::machine::skip("no Kubernetes binaries (run tests/kubernetes/build.sh)");
+        orrery_testkit::machine::skip("no Kubernetes binaries (run tests/kubernetes/build.sh)");
     }
     bin
 }

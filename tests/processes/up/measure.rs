@@ -18,7 +18,7 @@ const REGIONS: [&str; 2] = ["--regions", "eastus,eastus2,centralus"];
 
 /// Runs `orrery sla` while injecting `faults`, and returns its JSON report.
 fn run_sla(cluster: &Cluster, faults: &[&[&str]]) -> Value {
-    let mut sla = Command::new(testkit::orrery());
+    let mut sla = Command::new(orrery_testkit::orrery());
     sla.current_dir(cluster.dir.path()).args(["sla", "--for", "1h", "--rate", "20"]);
     sla.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut sla = sla.spawn().unwrap();
@@ -136,7 +136,7 @@ fn up_undoes_orphaned_fault() {
 fn undoes_fault_after_binary_is_replaced() {
     let cluster = Cluster::up(&REGIONS);
     let binary = cluster.dir.path().join("orrery");
-    std::fs::copy(testkit::orrery(), &binary).unwrap();
+    std::fs::copy(orrery_testkit::orrery(), &binary).unwrap();
     let mut child = Command::new(&binary);
     child.current_dir(cluster.dir.path()).args(["chaos", "kill", "eastus2-0", "--for", "2s"]);
     let mut child = child.stdout(Stdio::piped()).spawn().unwrap();

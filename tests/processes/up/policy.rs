@@ -1,6 +1,6 @@
 //! Tests a cluster whose default consistency level is weaker than strong.
 
-use base::proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
+use orrery_proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};

@@ -6,7 +6,7 @@ use nix::{
 };
 
 use super::{Cluster, REGIONS, is_running, orrery, wait_exit};
-use testkit::wait::{expect, until_blocking};
+use orrery_testkit::wait::{expect, until_blocking};
 
 /// Two of three regions are lost, and the third is force-recovered.
 #[test]

@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
 use super::{Cluster, command, is_running, orrery, text};
-use testkit::{
+use orrery_testkit::{
     load::{LIGHT, Load},
     wait::until_blocking,
 };

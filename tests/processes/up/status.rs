@@ -8,7 +8,7 @@ use nix::{
 };
 
 use super::{Cluster, measure::inject, orrery, text};
-use testkit::{
+use orrery_testkit::{
     machine::announce,
     wait::{expect, until_blocking},
 };

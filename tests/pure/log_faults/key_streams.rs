@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use raft_log::{
+use orrery_raft_log::{
     FaultyFs, File, FileSystem,
     record::ALIGNMENT,
     segment::{HEADER_BYTES, Header},

@@ -5,25 +5,23 @@ use std::{
     time::Duration,
 };
 
-use base::{
-    network::{Network, PeerUrl},
-    proto::etcdserverpb::Member,
-    types::{Format, Identity, Timing},
-};
 use futures::future::BoxFuture;
-use member::{
+use orrery_member::{
     CorruptionConfig, Options, RunningNode, TimingPolicy,
     admin::{
         self, JoinPolicy,
         auto_bootstrap::{DataSource, Host, MemberList, NewCluster, Outcome, WaitingMember},
     },
 };
-use node::Labels;
-use raft::{Formats, Workers};
-use raft_log::FaultyFs;
+use orrery_net::{Network, PeerUrl};
+use orrery_proto::{Format, etcdserverpb::Member};
+use orrery_raft::{Formats, Workers};
+use orrery_raft_log::FaultyFs;
+use orrery_requests::Labels;
+use orrery_settings::Settings;
+use orrery_tables::membership::ids;
+use orrery_types::{Identity, Timing};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use settings::Settings;
-use store::membership::ids;
 
 use crate::{
     machine::{host, log_options},
@@ -164,7 +162,7 @@ fn options(index: usize, disk: &mut Disk) -> Options {
         state_dir: None,
         had_store: false,
         is_log_converted: false,
-        clocks: Arc::new(raft::SystemClocks),
+        clocks: Arc::new(orrery_raft::SystemClocks),
         workers: Workers::Tasks(Arc::new(|_, work| drop(tokio::spawn(work)))),
         network: Arc::new(SimNetwork),
         peer_tls: None,

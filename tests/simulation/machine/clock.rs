@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard};
 
-use raft::{Clocks, Micros};
+use orrery_raft::{Clocks, Micros};
 
 /// True time per step.
 const STEP: Micros = 1000;

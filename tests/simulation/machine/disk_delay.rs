@@ -7,7 +7,7 @@ use std::{
     task::{Poll, Waker},
 };
 
-use raft::Workers;
+use orrery_raft::Workers;
 
 /// The disks that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,12 +5,12 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use base::types::MemberId;
-use member::{
+use orrery_member::{
     Options, ServingMode,
     admin::{self, JoinPolicy},
 };
-use raft_log::{FaultyFs, FileSystem, segment};
+use orrery_raft_log::{FaultyFs, FileSystem, segment};
+use orrery_types::MemberId;
 use rand::RngExt;
 
 use super::{Crash, MEMBERS, Machine, host, id, log_options};

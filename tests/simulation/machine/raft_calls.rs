@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::types::Timing;
+use orrery_types::Timing;
 
 use super::Machine;
 

@@ -4,14 +4,12 @@
 
 use std::time::Duration;
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{LeaseGrantRequest, RangeRequest},
-    },
-    types::LeaseId,
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{LeaseGrantRequest, RangeRequest},
 };
-use node::Freshness;
+use orrery_requests::Freshness;
+use orrery_types::LeaseId;
 use rand::RngExt;
 use tokio::time::{sleep, timeout};
 

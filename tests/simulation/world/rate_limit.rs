@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest},
-    },
-    types::{Format, LeaseId},
+use orrery_proto::{
+    Format,
+    command::command::Operation,
+    etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest},
 };
-use node::Freshness;
+use orrery_requests::Freshness;
+use orrery_types::LeaseId;
 use tokio::time::sleep;
 
 use super::{

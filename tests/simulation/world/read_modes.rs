@@ -3,11 +3,8 @@
 
 use std::time::Duration;
 
-use base::{
-    proto::{etcdserverpb::RangeRequest, read_mode::ReadMode},
-    types::Format,
-};
-use node::Freshness;
+use orrery_proto::{Format, etcdserverpb::RangeRequest, read_mode::ReadMode};
+use orrery_requests::Freshness;
 use rand::{RngExt, seq::IndexedRandom};
 use tokio::time::sleep;
 

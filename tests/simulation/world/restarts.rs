@@ -1,8 +1,8 @@
 //! What a member serves after a crash: never less than before, whether or not it has a quorum, and
 //! whichever of its files are lost.
 
-use base::proto::etcdserverpb::RangeRequest;
-use node::Freshness;
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_requests::Freshness;
 use rand::{RngExt, seq::IndexedRandom};
 
 use super::World;

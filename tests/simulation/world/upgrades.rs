@@ -1,6 +1,6 @@
 //! Mixed-version clusters: some runs upgrade and downgrade members one at a time under faults.
 
-use base::types::Format;
+use orrery_proto::Format;
 use rand::{RngExt, seq::IndexedRandom};
 
 use super::{

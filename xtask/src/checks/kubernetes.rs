@@ -76,7 +76,7 @@ pub(crate) const TASKS: &[Task] = &[
     task("kubernetes-fields", "regenerate the field names of Kubernetes' kinds", |sh| {
         go::install(sh)?;
         let fields = cmd!(sh, "go run -C tests ./kubernetes/fields").read()?;
-        Ok(sh.write_file("src/base/kubernetes/fields.txt", fields + "\n")?)
+        Ok(sh.write_file("src/values/src/fields.txt", fields + "\n")?)
     }),
 ];
 

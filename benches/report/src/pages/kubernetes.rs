@@ -1,6 +1,6 @@
 //! The tables of the Kubernetes page, selected from the output of each scenario.
 
-use testkit::results::{Block, Table};
+use orrery_testkit::results::{Block, Table};
 
 use super::Sections;
 use crate::{

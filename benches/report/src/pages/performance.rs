@@ -1,6 +1,6 @@
 //! The tables of the performance page.
 
-use testkit::results::Table;
+use orrery_testkit::results::Table;
 
 use super::Sections;
 use crate::{

@@ -1,6 +1,6 @@
 //! The README's comparison with etcd.
 
-use testkit::results::{Block, Table};
+use orrery_testkit::results::{Block, Table};
 
 use super::{Pages, kubernetes};
 use crate::{

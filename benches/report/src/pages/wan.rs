@@ -1,6 +1,6 @@
 //! The tables of the page on failover and reads across regions.
 
-use testkit::results::Table;
+use orrery_testkit::results::Table;
 
 use super::{FIGURES, Sections};
 use crate::{

@@ -9,7 +9,7 @@ use crate::{
     measurement::{Metric, Target, Unit},
     testbed::Env,
 };
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 /// Without `--key-space-size`, the tool writes a single key.
 const PUT: &str = "put --key-size=16 --val-size=256 --key-space-size=100000";

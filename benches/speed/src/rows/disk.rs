@@ -13,7 +13,7 @@ use crate::{
     testbed::{Env, Run},
     usage::{DiskStats, dirtied_bytes},
 };
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 pub(super) async fn full_load(env: &Env) -> Metrics {
     let (keys, puts) = (Keys::small(100_000), env.count(200_000));

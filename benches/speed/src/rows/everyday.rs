@@ -26,8 +26,8 @@ use crate::{
     testbed::{Env, Run},
     usage::dirtied_bytes,
 };
-use base::proto::mvccpb::Event;
-use testkit::{members::Setup, statistics::quantile};
+use orrery_proto::mvccpb::Event;
+use orrery_testkit::{members::Setup, statistics::quantile};
 
 const MEMBERS: usize = 3;
 const KEYS: usize = 10_000;

@@ -14,7 +14,7 @@ use crate::{
     measurement::{Metric, Target, Unit},
     testbed::{Env, Run},
 };
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 /// For each resource type, each of 3 API servers has one connection to each member.
 const CONNECTIONS: usize = 9;

@@ -9,8 +9,8 @@ use crate::{
     measurement::Target,
     testbed::Env,
 };
-use base::proto::etcdserverpb::RangeRequest;
-use testkit::members::Setup;
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_testkit::members::Setup;
 
 pub(super) async fn short(env: &Env) -> Metrics {
     let keys = Keys::pods(env.count(10_000), 1024);

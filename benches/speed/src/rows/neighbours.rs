@@ -12,7 +12,7 @@ use crate::{
     measurement::{Metric, Target, Unit},
     testbed::{Env, Run},
 };
-use testkit::members::Setup;
+use orrery_testkit::members::Setup;
 
 const PUTS_PER_SECOND: usize = 500;
 

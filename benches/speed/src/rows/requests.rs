@@ -11,8 +11,8 @@ use crate::{
     measurement::{Metric, Target, Unit},
     testbed::{Cost, Env},
 };
-use base::proto::etcdserverpb::RangeRequest;
-use testkit::members::Setup;
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_testkit::members::Setup;
 
 /// kube-apiserver opens one connection per resource type.
 const API_SERVER_CONNECTIONS: usize = 64;

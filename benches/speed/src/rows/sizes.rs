@@ -18,8 +18,8 @@ use crate::{
     measurement::{Metric, Target, Unit},
     testbed::{Env, Run},
 };
-use base::proto::etcdserverpb::RangeRequest;
-use testkit::members::Setup;
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_testkit::members::Setup;
 
 /// Idle time before memory is sampled.
 const SETTLE: Duration = Duration::from_secs(30);

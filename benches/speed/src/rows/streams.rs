@@ -18,14 +18,14 @@ use crate::{
     measurement::{Metric, Target, Unit},
     testbed::Env,
 };
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
         PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
     },
     mvccpb::Event,
 };
-use testkit::{members::Setup, statistics::quantile};
+use orrery_testkit::{members::Setup, statistics::quantile};
 
 /// A `WatchResponse` with undecoded events. Decoding them would make the generator the bottleneck.
 #[derive(Message)]

@@ -1,6 +1,6 @@
 {{- /*
 The manifest has no Secrets, because every sync or rollback would replace them. This job creates those that are
-missing, and rejects values that would lock the members out. src/tools/chart/plan.rs defines its input.
+missing, and rejects values that would lock the members out. src/commands/src/chart/plan.rs defines its input.
 */}}
 {{- if include "orrery.hasSetup" . }}
 {{- $name := include "orrery.name" . }}

@@ -3,12 +3,12 @@
 use tonic::{Request, Response, Status};
 
 use super::{TXN_OPS_FACTOR, assert_round_trip, count_ops};
-use api::grpc::{kv::RangeStream, validate};
-use base::proto::etcdserverpb::{
+use orrery_api::grpc::{kv::RangeStream, validate};
+use orrery_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_server::Kv,
 };
-use settings::Settings;
+use orrery_settings::Settings;
 
 pub(super) struct ValidatingKv(pub(super) Settings);
 

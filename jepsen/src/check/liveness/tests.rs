@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use base::proto::{
+use orrery_proto::{
     SharedEvent,
     etcdserverpb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, PutRequest, RangeRequest,

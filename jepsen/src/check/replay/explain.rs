@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::proto::mvccpb::{Event, KeyValue, event::EventType};
 use bytes::Bytes;
 use orrery_model::{KeySpace, Map};
+use orrery_proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use super::{changed, check_equal, operation, to_response};
 use crate::history::{Call, History, Nanos, Outcome, Request, RpcReply};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::proto::mvccpb::Event;
+use orrery_proto::mvccpb::Event;
 
 use super::{CheckError, REFERENCE_WATCHER};
 use crate::history::{History, Nanos};

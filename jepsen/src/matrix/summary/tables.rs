@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use orrery_plot::markup::{grouped, shorten};
-use testkit::{
+use orrery_testkit::{
     results::{Block, Table},
     statistics::median,
 };

@@ -6,26 +6,24 @@ use std::sync::Arc;
 use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, Service, credentials, header::Header};
-use base::{
-    proto::{
-        audit::{AuditSet, BlameRequest, BlameResponse},
-        capacity::{SetCapacityRequest, SetCapacityResponse},
-        care::{
-            CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
-            MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse, care_server,
-        },
-        encryption::{RotateKeysRequest, RotateKeysResponse},
-        read_mode::ReadModeSet,
+use orrery_member::{Admin, Node};
+use orrery_proto::{
+    audit::{AuditSet, BlameRequest, BlameResponse},
+    capacity::{SetCapacityRequest, SetCapacityResponse},
+    care::{
+        CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
+        MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse, care_server,
     },
-    types::KeyRange,
+    encryption::{RotateKeysRequest, RotateKeysResponse},
+    read_mode::ReadModeSet,
 };
-use member::{Admin, Node};
-use node::{Freshness, uncancelled};
+use orrery_requests::{Freshness, uncancelled};
+use orrery_types::KeyRange;
 
 struct AdminService {
     admin: Arc<Admin>,
-    router: migration::RequestRouter,
-    admission: member::Admission,
+    router: orrery_migration::RequestRouter,
+    admission: orrery_member::Admission,
     header: Header,
 }
 
@@ -46,7 +44,7 @@ impl AdminService {
     ) -> RpcResult<A>
     where
         A: Send + 'static,
-        F: Future<Output = Result<A, node::Error>> + Send + 'static,
+        F: Future<Output = Result<A, orrery_requests::Error>> + Send + 'static,
     {
         Ok(Response::new(uncancelled(change(self.admin.clone(), req.into_inner())).await?))
     }

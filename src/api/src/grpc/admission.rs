@@ -4,9 +4,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
 use crate::grpc::{RpcResult, credentials, validate::Invalid};
-use base::rate_limit::cost::{OpCost, Units};
-use member::{Admissible, Admission, Permit};
-use node::Error;
+use orrery_member::{Admissible, Admission, Permit};
+use orrery_proto::rate_limit::cost::{OpCost, Units};
+use orrery_requests::Error;
 
 /// The response header for the cost, named as in Cosmos DB.
 const CHARGE_HEADER: &str = "x-ms-request-charge";

@@ -14,17 +14,17 @@ use crate::grpc::{
     stats::LoggedKv,
     status, validate,
 };
-use base::{
-    proto::etcdserverpb::{
+use orrery_member::Permit;
+use orrery_proto::{
+    etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
         PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
         kv_server::Kv, request_op,
     },
     rate_limit::cost::{self, OpCost, Units},
 };
-use member::Permit;
-use node::{Charge, Error, Method, RequestCost, uncancelled};
-use store::mvcc::txn::is_read_only;
+use orrery_requests::{Charge, Error, Method, RequestCost, uncancelled};
+use orrery_tables::mvcc::txn::is_read_only;
 
 #[derive(Clone)]
 pub(crate) struct AdmittedKv {

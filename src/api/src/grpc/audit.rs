@@ -4,8 +4,8 @@ use axum::{extract::Request, middleware::Next, response::Response};
 use futures::future::BoxFuture;
 
 use crate::grpc::{credentials, interceptor::CallAudit, method::Method};
-use member::Admission;
-use node::on_behalf_of;
+use orrery_member::Admission;
+use orrery_requests::on_behalf_of;
 
 impl CallAudit for Admission {
     fn takes_events(&self) -> bool {

@@ -7,29 +7,27 @@ use bytes::Bytes;
 use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials, header::Header, metrics::Proposals};
-use base::{
-    proto::{
-        authpb::{Permission, permission::Type},
-        etcdserverpb::{
-            AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
-            AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
-            AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
-            AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
-            AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
-            AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse,
-            AuthUserChangePasswordRequest, AuthUserChangePasswordResponse, AuthUserDeleteRequest,
-            AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse,
-            AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserListRequest,
-            AuthUserListResponse, AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse,
-            AuthenticateRequest, AuthenticateResponse, ResponseHeader, auth_server,
-        },
+use orrery_member::Admission;
+use orrery_proto::{
+    authpb::{Permission, permission::Type},
+    etcdserverpb::{
+        AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
+        AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
+        AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
+        AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+        AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
+        AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
+        AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
+        AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest,
+        AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse,
+        AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, AuthenticateRequest,
+        AuthenticateResponse, ResponseHeader, auth_server,
     },
-    types::Revision,
 };
-use member::Admission;
-use node::{Authenticator, Error, Freshness, Operation, PresentedCredentials, Reader};
-use state_machine::View;
-use store::auth::Rejection;
+use orrery_requests::{Authenticator, Error, Freshness, Operation, PresentedCredentials, Reader};
+use orrery_state_machine::View;
+use orrery_tables::auth::Rejection;
+use orrery_types::Revision;
 
 /// Name of the superuser role.
 const ROOT: &str = "root";

@@ -22,9 +22,9 @@ use self::{
     token::Token,
 };
 use crate::grpc::credentials;
-use base::types::{Identity, Level, Revision};
-use member::{Admission, Node, StatusHandle};
-use node::{Consistency, Error, Freshness, ReadView, Reader};
+use orrery_member::{Admission, Node, StatusHandle};
+use orrery_requests::{Consistency, Error, Freshness, ReadView, Reader};
+use orrery_types::{Identity, Level, Revision};
 
 /// Default levels for reads that request none. Unless configured, this is [`Consistency::Strong`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use axum::extract::ConnectInfo;
 use http::{Extensions, HeaderMap};
 
 use crate::grpc::http_header;
-use node::PresentedCredentials;
+use orrery_requests::PresentedCredentials;
 
 /// Request extension with the name in the connection's verified client certificate.
 #[derive(Clone, Debug)]

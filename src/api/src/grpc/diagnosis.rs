@@ -3,8 +3,8 @@
 use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, Service, credentials};
-use base::proto::diagnosis::{DiagnoseRequest, DiagnoseResponse, diagnosis_server};
-use member::Node;
+use orrery_member::Node;
+use orrery_proto::diagnosis::{DiagnoseRequest, DiagnoseResponse, diagnosis_server};
 
 struct DiagnosisService(Node);
 

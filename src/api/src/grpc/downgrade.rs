@@ -4,11 +4,9 @@ use tonic::Status;
 use tracing::warn;
 
 use crate::grpc::validate::{self, Invalid};
-use base::{
-    proto::etcdserverpb::{DowngradeRequest, downgrade_request::DowngradeAction},
-    types::Version,
-};
-use node::Downgrades;
+use orrery_proto::etcdserverpb::{DowngradeRequest, downgrade_request::DowngradeAction};
+use orrery_requests::Downgrades;
+use orrery_types::Version;
 
 /// Executes the action, and returns the cluster version formatted for the response.
 pub(crate) async fn downgrade(

@@ -13,7 +13,7 @@ use crate::grpc::{
     queue::{self, Queue, created_at, first_kv, get, put, single_key},
     status,
 };
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{TxnRequest, TxnResponse},
     v3electionpb::{
         CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,

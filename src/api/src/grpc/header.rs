@@ -1,11 +1,9 @@
 //! Response headers: cluster and member id, the term of the applied state, and the revision.
 
-use base::{
-    proto::etcdserverpb::ResponseHeader,
-    types::{Identity, Revision},
-};
-use member::{Node, StatusHandle};
-use node::{Error, Freshness, Reader};
+use orrery_member::{Node, StatusHandle};
+use orrery_proto::etcdserverpb::ResponseHeader;
+use orrery_requests::{Error, Freshness, Reader};
+use orrery_types::{Identity, Revision};
 
 /// Builds response headers. The state machine sets only the revision; the gRPC layer adds the rest.
 #[derive(Clone)]

@@ -7,8 +7,8 @@ use tonic_health::{
     server::{HealthReporter, HealthService},
 };
 
-use base::proto::health::Condition;
-use node::{HealthMonitor, HealthState};
+use orrery_proto::health::Condition;
+use orrery_requests::{HealthMonitor, HealthState};
 
 /// The service name for liveness probes. The empty name reports readiness.
 const LIVENESS: &str = "livez";

@@ -36,12 +36,15 @@ use crate::grpc::{
     redirect::{RedirectScope, Redirection, StreamEnd, redirected},
     require_leader, retry, stats,
 };
-use node::{PresentedCredentials, RequiredRole, observe};
-use settings::Settings;
+use orrery_requests::{PresentedCredentials, RequiredRole, observe};
+use orrery_settings::Settings;
 
 /// Rejects a caller that lacks the role that an RPC requires.
 pub(crate) type AuthorizeFn = Arc<
-    dyn Fn(PresentedCredentials, RequiredRole) -> BoxFuture<'static, Result<(), node::Error>>
+    dyn Fn(
+            PresentedCredentials,
+            RequiredRole,
+        ) -> BoxFuture<'static, Result<(), orrery_requests::Error>>
         + Send
         + Sync,
 >;

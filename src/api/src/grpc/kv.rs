@@ -28,23 +28,21 @@ use crate::grpc::{
     readiness::Readiness,
     validate,
 };
-use base::{
-    proto::etcdserverpb::{
-        CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-    },
-    telemetry::METRICS,
-    types::{RequestKind, Revision},
+use orrery_member::{Admission, Permit};
+use orrery_migration::RequestRouter;
+use orrery_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
-use member::{Admission, Permit};
-use migration::RequestRouter;
-use node::{Error, Freshness, PresentedCredentials, ReadView, Reader, observe, spans};
-use settings::Settings;
-use state_machine::View;
-use store::{
+use orrery_requests::{Error, Freshness, PresentedCredentials, ReadView, Reader, observe, spans};
+use orrery_settings::Settings;
+use orrery_state_machine::View;
+use orrery_tables::{
     migration::Side,
     mvcc::{self, txn::is_serializable},
 };
+use orrery_telemetry::METRICS;
+use orrery_types::{RequestKind, Revision};
 
 pub(crate) use point_reads::PointReads;
 pub use range_stream::RangeStream;

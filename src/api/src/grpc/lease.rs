@@ -15,21 +15,21 @@ use crate::grpc::{
     metrics::Proposals,
     validate,
 };
-use base::{
-    proto::etcdserverpb::{
+use orrery_member::Node;
+use orrery_migration::RequestRouter;
+use orrery_proto::{
+    etcdserverpb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
         LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
         LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server,
     },
     rate_limit::cost::{self, OpCost},
-    telemetry::METRICS,
-    types::LeaseId,
 };
-use member::Node;
-use migration::RequestRouter;
-use node::{Error, Freshness, PresentedCredentials, Reader};
-use state_machine::Authorizer;
-use store::auth::Access;
+use orrery_requests::{Error, Freshness, PresentedCredentials, Reader};
+use orrery_state_machine::Authorizer;
+use orrery_tables::auth::Access;
+use orrery_telemetry::METRICS;
+use orrery_types::LeaseId;
 
 #[derive(Clone)]
 pub(crate) struct Lease {

@@ -11,17 +11,17 @@ use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
 use crate::grpc::{admission::set_cost, admitted_kv::AdmittedKv, kv::Kv, lease::Lease};
-use base::{
-    proto::etcdserverpb::{
+use orrery_member::{Node, Permit};
+use orrery_proto::{
+    etcdserverpb::{
         DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, RangeRequest, RangeResponse,
         ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, kv_server::Kv as _,
         lease_server::Lease as _,
     },
     rate_limit::cost::Units,
-    types::KeyRange,
 };
-use member::{Node, Permit};
-use node::{WatchHub, WatchSession};
+use orrery_requests::{WatchHub, WatchSession};
+use orrery_types::KeyRange;
 
 type AdmittedTxn = (Permit, Request<TxnRequest>);
 
@@ -113,12 +113,17 @@ impl Client {
     }
 
     /// Authenticates the caller for a stream.
-    pub(crate) async fn read_access(&self) -> Result<node::ReadAccess, node::Error> {
+    pub(crate) async fn read_access(
+        &self,
+    ) -> Result<orrery_requests::ReadAccess, orrery_requests::Error> {
         self.kv().admission.read_access(&super::credentials::extract(&self.request(()))).await
     }
 
     /// Tells the audit log that the caller observes `keys`, until the result is dropped.
-    pub(crate) async fn note_observer(&self, keys: &KeyRange) -> Option<node::AuditedWatch> {
+    pub(crate) async fn note_observer(
+        &self,
+        keys: &KeyRange,
+    ) -> Option<orrery_requests::AuditedWatch> {
         let creds = super::credentials::extract(&self.request(()));
         self.kv().admission.note_watch(&creds, "Observe", keys).await
     }

@@ -10,7 +10,7 @@ use crate::grpc::{
     queue::{self, Queue, created_at, first_kv, get, put, single_key},
     status,
 };
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::TxnRequest,
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server},
 };

@@ -10,22 +10,20 @@ use crate::grpc::{
     RpcResult, credentials, downgrade::downgrade, error::RpcError, header::Header,
     metrics::Proposals, offload::offload, snapshot, version,
 };
-use base::{
-    proto::etcdserverpb::{
-        AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo,
-        DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
-        HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse,
-        StatusRequest, StatusResponse, alarm_request::AlarmAction, maintenance_server,
-    },
-    telemetry::METRICS,
-    types::{MemberId, Revision, Version},
+use orrery_member::{Admission, Membership, Node, StatusHandle};
+use orrery_proto::etcdserverpb::{
+    AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo,
+    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
+    StatusResponse, alarm_request::AlarmAction, maintenance_server,
 };
-use member::{Admission, Membership, Node, StatusHandle};
-use node::{
+use orrery_requests::{
     Downgrades, Error, Freshness, Quota, Reader, RequiredRole, SnapshotExporter, redirect,
     uncancelled,
 };
-use store::alarm::{Alarm, Kind};
+use orrery_tables::alarm::{Alarm, Kind};
+use orrery_telemetry::METRICS;
+use orrery_types::{MemberId, Revision, Version};
 
 /// The request header that asks for a snapshot of the member's own state, without a quorum.
 pub const ALLOW_STALE_HEADER: &str = "x-allow-stale";
@@ -41,7 +39,7 @@ pub(crate) struct Maintenance {
     proposals: Proposals,
     quota: Quota,
     exporter: SnapshotExporter,
-    router: migration::RequestRouter,
+    router: orrery_migration::RequestRouter,
     admission: Admission,
     header: Header,
 }
@@ -170,7 +168,7 @@ impl maintenance_server::Maintenance for Maintenance {
 }
 
 /// Builds the response, except for its header.
-fn status_response(status: &member::Status) -> StatusResponse {
+fn status_response(status: &orrery_member::Status) -> StatusResponse {
     let no_leader = || Status::from(Error::NoLeader).message().to_owned();
     let no_leader = status.leader.is_none().then(no_leader);
     let alarms = status.alarms.iter().map(format_alarm);
@@ -215,12 +213,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use storage::Sizes;
-    use store::membership::Versions;
+    use orrery_storage::Sizes;
+    use orrery_tables::membership::Versions;
 
     #[test]
     fn status_reports_member_state_and_missing_leader() {
-        let status = member::Status {
+        let status = orrery_member::Status {
             leader: None,
             term: 7,
             committed_index: 12,
@@ -247,12 +245,12 @@ mod tests {
             downgrade_info: Some(DowngradeInfo::default()),
         };
         assert_eq!(status_response(&status), expected);
-        let with_leader = member::Status { leader: Some(MemberId(9)), ..status };
+        let with_leader = orrery_member::Status { leader: Some(MemberId(9)), ..status };
         let expected = StatusResponse { leader: 9, errors: Vec::new(), ..expected };
         assert_eq!(status_response(&with_leader), expected);
         let target = Version::parse("3.6");
         let versions = Versions { cluster: target, downgrade: target };
-        let downgrading = member::Status { versions, ..with_leader };
+        let downgrading = orrery_member::Status { versions, ..with_leader };
         let info = DowngradeInfo { enabled: true, target_version: "3.6.0".to_owned() };
         let storage_version = "3.6.0".to_owned();
         let expected = StatusResponse { storage_version, downgrade_info: Some(info), ..expected };

@@ -3,16 +3,14 @@
 use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials, header::Header, validate};
-use base::{
-    proto::etcdserverpb::{
-        MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-        MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
-        MemberUpdateRequest, MemberUpdateResponse, cluster_server,
-    },
-    types::MemberId,
+use orrery_member::{Admission, Membership};
+use orrery_proto::etcdserverpb::{
+    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse, cluster_server,
 };
-use member::{Admission, Membership};
-use node::RequiredRole;
+use orrery_requests::RequiredRole;
+use orrery_types::MemberId;
 
 pub(crate) struct Cluster {
     pub(crate) membership: Membership,

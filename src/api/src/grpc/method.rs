@@ -1,6 +1,6 @@
 //! The table of gRPC methods: name, streaming kind, learner support and required access.
 
-use node::RequiredRole;
+use orrery_requests::RequiredRole;
 
 /// The streaming kind of a method, as in the `grpc_type` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,14 +8,11 @@ use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tonic::Code;
 
 use crate::grpc::method;
-use base::{
-    metrics,
-    telemetry::{Family, Histogram, Registrar},
-};
 pub(crate) use clients::ClientVersions;
-use member::{Node, Permit};
-use migration::RequestRouter;
-use node::{Error, Operation, observe};
+use orrery_member::{Node, Permit};
+use orrery_migration::RequestRouter;
+use orrery_requests::{Error, Operation, observe};
+use orrery_telemetry::{Family, Histogram, Registrar, metrics};
 
 /// The `grpc_code` label values, in numeric order.
 const CODES: [&str; 17] = [
@@ -185,7 +182,7 @@ fn has_failed<T>(outcome: Option<&Result<T, Error>>) -> bool {
     match outcome {
         // A rejection is a definite outcome, and a redirected write was not proposed.
         Some(Ok(_) | Err(Error::Redirected | Error::Rejected(_))) => false,
-        Some(Err(Error::Source(source_client::Error::Rejected { .. }))) => false,
+        Some(Err(Error::Source(orrery_source_client::Error::Rejected { .. }))) => false,
         Some(Err(_)) | None => true,
     }
 }

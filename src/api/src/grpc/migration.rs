@@ -3,15 +3,15 @@
 use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, Service, header::Header};
-use base::proto::connect::{
+use orrery_member::Node;
+use orrery_proto::connect::{
     ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest, ClustersResponse,
     ClustersSwitchRequest, clusters_server, migration_request::Action,
 };
-use member::Node;
 
 struct MigrationService {
-    migrations: migration::Migrations,
-    router: migration::RequestRouter,
+    migrations: orrery_migration::Migrations,
+    router: orrery_migration::RequestRouter,
     header: Header,
 }
 

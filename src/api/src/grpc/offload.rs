@@ -18,9 +18,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
 use crate::grpc::status;
-use base::memory::Reservation;
-use node::{Meter, measure, yielding};
-use store::mvcc;
+use orrery_memory::Reservation;
+use orrery_requests::{Meter, measure, yielding};
+use orrery_tables::mvcc;
 
 /// Response size above which encoding costs more than a thread handoff.
 const LARGE_BYTES: usize = 256 << 10;
@@ -42,7 +42,7 @@ pub(crate) async fn offload<T: Send + 'static>(
 ) -> Result<T, Status> {
     let read = metered(read);
     match tokio::task::spawn_blocking(|| yielding(read)).await {
-        Ok(outcome) => Ok(outcome.map_err(node::Error::from)?),
+        Ok(outcome) => Ok(outcome.map_err(orrery_requests::Error::from)?),
         Err(_) => Err(status::read_panicked()),
     }
 }

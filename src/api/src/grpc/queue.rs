@@ -9,7 +9,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::Status;
 
 use crate::grpc::local_client::Client;
-use base::proto::{
+use orrery_proto::{
     SharedEvent,
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
@@ -22,7 +22,7 @@ use base::proto::{
     },
     mvccpb::{KeyValue, event::EventType},
 };
-use node::WatchSession;
+use orrery_requests::WatchSession;
 
 /// TTL of the lease granted to a caller that supplies none. As in etcd it is not kept alive, so a
 /// caller that needs longer must supply its own.
@@ -81,7 +81,7 @@ impl Queue {
     ) -> Result<(TxnResponse, Waiter), Status> {
         let admitted = self.client.admit(txn).await?;
         let shutdown = self.client.delay_shutdown();
-        node::uncancelled(async move {
+        orrery_requests::uncancelled(async move {
             let joined = self.client.run(admitted).await?;
             let on_drop = if joined.succeeded { OnDrop::LeaveUnlessFirst } else { OnDrop::Keep };
             let created = create_rev(&joined);
@@ -141,7 +141,7 @@ fn delete_watch(key: Bytes, start_revision: i64) -> WatchCreateRequest {
 /// read the queue again.
 async fn wait_delete(mut session: WatchSession) -> Result<(), Status> {
     loop {
-        let response = session.next_response().await.map_err(node::Error::from)?;
+        let response = session.next_response().await.map_err(orrery_requests::Error::from)?;
         if response.canceled || !response.events.is_empty() {
             return Ok(());
         }
@@ -268,8 +268,8 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use base::types::Revision;
-    use watch_hub::memory::MemStore;
+    use orrery_types::Revision;
+    use orrery_watch_hub::memory::MemStore;
 
     #[test]
     fn formats_lease_as_signed_hex() {

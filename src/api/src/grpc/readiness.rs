@@ -11,7 +11,7 @@ use crate::grpc::{
     method::{Learner, Method},
     require_leader::{self, LeaderMonitor},
 };
-use member::ServingMode;
+use orrery_member::ServingMode;
 
 /// How long an RPC waits for a starting member: etcd's default request timeout.
 const START_TIMEOUT: Duration = Duration::from_secs(7);

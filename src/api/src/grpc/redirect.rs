@@ -18,10 +18,11 @@ use crate::grpc::{
     method::{Method, RedirectKind},
     require_leader, retry,
 };
-use base::{proto::health::Condition, telemetry::METRICS};
-use member::{Node, StatusHandle};
-use node::{HealthState, Redirector, Service};
-pub(crate) use node::{RedirectScope, redirected};
+use orrery_member::{Node, StatusHandle};
+use orrery_proto::health::Condition;
+use orrery_requests::{HealthState, Redirector, Service};
+pub(crate) use orrery_requests::{RedirectScope, redirected};
+use orrery_telemetry::METRICS;
 
 /// Least time for which a degraded member serves a new stream.
 const NEW_STREAM_TIME: Duration = Duration::from_millis(50);

@@ -3,17 +3,17 @@
 use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, Service, credentials, header::Header};
-use base::proto::region::{
+use orrery_member::{Admission, Node, QuorumRecovery, StatusHandle};
+use orrery_proto::region::{
     Account, RegionsChangeResponse, RegionsConfigureRequest, RegionsFailoverRequest,
     RegionsForceRecoverRequest, RegionsForceRecoverResponse, RegionsOfflineRequest,
     RegionsOnlineRequest, RegionsSetPrioritiesRequest, RegionsShowRequest, RegionsShowResponse,
     regions_server,
 };
-use member::{Admission, Node, QuorumRecovery, StatusHandle};
-use node::RecoveryError;
+use orrery_requests::RecoveryError;
 
 struct Regions {
-    regions: member::Regions,
+    regions: orrery_member::Regions,
     recovery: QuorumRecovery,
     admission: Admission,
     status: StatusHandle,
@@ -72,7 +72,7 @@ impl regions_server::Regions for Regions {
         self.admission.require_root(&creds, &request.user, &request.password).await?;
         // A new member may have received keys, but not yet the users that protect them.
         if request.accept_data_loss && !self.status.has_initial_state() {
-            return Err(node::Error::from(RecoveryError::NeverCaughtUp).into());
+            return Err(orrery_requests::Error::from(RecoveryError::NeverCaughtUp).into());
         }
         let report = self.recovery.recover(request.accept_data_loss).await?;
         let header = self.header.without_revision();
@@ -81,7 +81,7 @@ impl regions_server::Regions for Regions {
 }
 
 impl Regions {
-    fn respond(&self, policy: Result<Account, node::Error>) -> ChangeResult {
+    fn respond(&self, policy: Result<Account, orrery_requests::Error>) -> ChangeResult {
         let account = Some(policy?);
         let header = self.header.without_revision();
         Ok(Response::new(RegionsChangeResponse { header, account }))

@@ -8,7 +8,8 @@ use http::HeaderMap;
 use tokio::time::timeout;
 
 use crate::grpc::http_header;
-use base::{sync::watch, types::MemberId};
+use orrery_concurrency::watch;
+use orrery_types::MemberId;
 
 /// Election timeouts for which a stream survives without a leader. An election takes about 1, and
 /// reopening the stream costs more than waiting.

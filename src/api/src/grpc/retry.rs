@@ -18,8 +18,8 @@ use crate::grpc::{
     method::{Method, RetryPolicy},
     status,
 };
-use base::proto::EtcdError;
-use node::{RedirectScope, status::REDIRECTED};
+use orrery_proto::EtcdError;
+use orrery_requests::{RedirectScope, status::REDIRECTED};
 
 /// Time for the client to notice its deadline itself, so that its caller normally gets the error of
 /// its own context.
@@ -72,7 +72,7 @@ fn is_repeated(method: &Method, status: &Status) -> bool {
 mod tests {
     use super::*;
     use crate::grpc::method;
-    use node::{Error, redirect::begin_effect};
+    use orrery_requests::{Error, redirect::begin_effect};
 
     const PUT: &str = "/etcdserverpb.KV/Put";
     const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";

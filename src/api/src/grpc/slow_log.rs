@@ -25,7 +25,7 @@ pub struct SlowCall {
 }
 
 pub(super) fn record(method: &'static str, took: Duration, content: &str) {
-    let unix_ms = base::proto::mark::now_ms();
+    let unix_ms = orrery_proto::mark::now_ms();
     let content = content.chars().take(CONTENT_MAX).collect();
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     recent.push_front(SlowCall { unix_ms, method, took, content });

@@ -7,8 +7,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::info;
 
-use base::proto::etcdserverpb::SnapshotResponse;
-use node::SnapshotFile;
+use orrery_proto::etcdserverpb::SnapshotResponse;
+use orrery_requests::SnapshotFile;
 
 /// Chunks to read ahead: enough to overlap disk and network I/O.
 const CHUNKS_AHEAD: usize = 32;

@@ -19,18 +19,15 @@ use crate::grpc::{
     log_sampler::LogSampler,
     status,
 };
-use base::{
-    proto::etcdserverpb::{
-        CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
-        response_op,
-    },
-    telemetry,
+use orrery_member::Permit;
+use orrery_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
+    response_op,
 };
-use member::Permit;
-use node::{RedirectScope, observe};
-use settings::Settings;
-use store::mvcc::txn::is_read_only;
+use orrery_requests::{RedirectScope, observe};
+use orrery_settings::Settings;
+use orrery_tables::mvcc::txn::is_read_only;
 
 pub(crate) const KV: &str = "etcdserverpb.KV";
 
@@ -90,7 +87,7 @@ impl RequestLog {
             super::slow_log::record(self.method, took, &stats.content);
         }
         let path = format!("/{}/{}", self.service, self.method);
-        let start_time = telemetry::time_before(took);
+        let start_time = orrery_telemetry::time_before(took);
         let remote = match self.remote {
             Some(remote) => remote.to_string(),
             None => "No remote client info.".to_owned(),

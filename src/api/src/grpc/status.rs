@@ -1,4 +1,4 @@
-//! Maps the errors of the API to gRPC statuses. Only this module and [`node::status`] create a
+//! Maps the errors of the API to gRPC statuses. Only this module and [`orrery_requests::status`] create a
 //! status, and the rules stated there apply here too.
 
 use tonic::{Code, Status, metadata::MetadataMap};
@@ -8,11 +8,11 @@ use crate::grpc::{
     error::{LockError, RpcError},
     validate::Invalid,
 };
-use node::status::{
+use orrery_requests::status::{
     KEY_NOT_FOUND, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, REDIRECTED, REQUEST_TOO_LARGE, STOPPED,
     TIMEOUT,
 };
-use watch_hub::EncodeError;
+use orrery_watch_hub::EncodeError;
 
 /// Returns an OK status that ends a stream with `trailers`.
 pub(crate) fn ok_with(trailers: MetadataMap) -> Status {
@@ -30,7 +30,7 @@ impl From<EncodeError> for WatchStatus {
 
 fn from_watch(error: EncodeError) -> Status {
     match error {
-        EncodeError::Read(error) => node::Error::from(error).into(),
+        EncodeError::Read(error) => orrery_requests::Error::from(error).into(),
         EncodeError::TooLarge(bytes) => response_too_large(bytes),
         // Clients resume their watches after this code.
         EncodeError::Evicted | EncodeError::Compacted => {

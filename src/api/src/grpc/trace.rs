@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use tracing::{Instrument, Span};
 
 use super::method;
-use base::telemetry::traces;
+use orrery_telemetry::traces;
 
 /// Adds the tracing layer; see [`super::GrpcRoutes::traced`]. With tracing disabled, the layer is
 /// not installed at all.

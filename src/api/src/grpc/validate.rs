@@ -7,17 +7,15 @@ mod overlap;
 
 use prost::{Message, length_delimiter_len};
 
-use base::{
-    proto::etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
-        RangeRequest, RequestOp, TxnRequest,
-        range_request::{SortOrder, SortTarget},
-        request_op::Request,
-    },
-    types::Version,
+use orrery_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    RangeRequest, RequestOp, TxnRequest,
+    range_request::{SortOrder, SortTarget},
+    request_op::Request,
 };
-use settings::Settings;
-use store::lease;
+use orrery_settings::Settings;
+use orrery_tables::lease;
+use orrery_types::Version;
 
 /// Maximum transaction nesting. Each level is 2 messages deep, and the decoder's limit of 100 also
 /// applies when the transaction is read from the log inside its command. An accepted transaction

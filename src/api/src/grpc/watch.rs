@@ -34,18 +34,16 @@ use self::{
 use crate::grpc::{
     Service, consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status,
 };
-use base::{
-    proto::etcdserverpb::{
-        ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion, watch_server,
-    },
-    telemetry::{METRICS, WatchSendKind},
-    types::KeyRange,
+use orrery_member::{Admission, Node};
+use orrery_migration::RequestRouter;
+use orrery_proto::etcdserverpb::{
+    ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    watch_request::RequestUnion, watch_server,
 };
-use member::{Admission, Node};
-use migration::RequestRouter;
-use node::{PresentedCredentials, Reader, WatchHub, WatchSession};
-use store::migration::Side;
+use orrery_requests::{PresentedCredentials, Reader, WatchHub, WatchSession};
+use orrery_tables::migration::Side;
+use orrery_telemetry::{METRICS, WatchSendKind};
+use orrery_types::KeyRange;
 
 /// Minimum progress notification interval, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -240,7 +238,7 @@ where
             tokio::select! {
                 first = self.session.next_response() => {
                     let mut all = self.session.ready_responses();
-                    all.push_front(first.map_err(node::Error::from)?);
+                    all.push_front(first.map_err(orrery_requests::Error::from)?);
                     return self.translate(Side::Local, all);
                 }
                 response = next_from_source(&mut self.split) => {
@@ -257,7 +255,7 @@ where
                 _ = self.interval.tick() => self.session.tick(),
                 Some(()) = OptionFuture::from(self.end.as_ref().map(EndNotice::received)) => {
                     self.end = None;
-                    self.session.prepare_resume().map_err(node::Error::from)?;
+                    self.session.prepare_resume().map_err(orrery_requests::Error::from)?;
                 }
             }
         }
@@ -277,7 +275,7 @@ where
         Ok(responses)
     }
 
-    async fn request(&mut self, request: WatchRequest) -> Result<(), node::Error> {
+    async fn request(&mut self, request: WatchRequest) -> Result<(), orrery_requests::Error> {
         let denied = match &request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 (self.admit)(create, &mut self.watchers).await.err()
@@ -299,7 +297,7 @@ where
 /// Returns the next response from the source cluster. Never resolves if the stream is not split.
 async fn next_from_source(
     split: &mut Option<Box<SplitStream>>,
-) -> Result<WatchResponse, node::Error> {
+) -> Result<WatchResponse, orrery_requests::Error> {
     match split {
         Some(split) => Box::pin(split.next_from_source()).await,
         None => std::future::pending().await,
@@ -328,7 +326,7 @@ mod tests {
     use futures::{SinkExt, channel::mpsc};
 
     use super::*;
-    use watch_hub::memory::MemStore;
+    use orrery_watch_hub::memory::MemStore;
 
     type Requests = mpsc::Sender<Result<WatchRequest, Status>>;
 
@@ -340,7 +338,7 @@ mod tests {
         };
         let admit = async |create: &WatchCreateRequest, _: &mut Watchers| match create.key.as_ref()
         {
-            b"secret" => Err(node::Error::InvalidToken.into()),
+            b"secret" => Err(orrery_requests::Error::InvalidToken.into()),
             _ => Ok(()),
         };
         (
@@ -381,7 +379,7 @@ mod tests {
     async fn request_error_closes_stream() {
         let hub = MemStore::default().hub();
         let (mut requests, mut responses) = open(&hub);
-        requests.send(Err(node::Error::Stopped.into())).await.unwrap();
+        requests.send(Err(orrery_requests::Error::Stopped.into())).await.unwrap();
         assert!(responses.next().await.unwrap().is_err());
         assert!(responses.next().await.is_none());
         assert_eq!(hub.stats().streams, 0);

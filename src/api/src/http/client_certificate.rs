@@ -6,7 +6,7 @@ use rustls::ServerConnection;
 
 use super::HttpConfig;
 use crate::grpc::CertificateName;
-use base::tls::Expiry;
+use orrery_tls::Expiry;
 
 /// Time for running calls to finish after the certificate has expired. The client is told at once
 /// to open a new connection for further calls.

@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use base::telemetry::Registrar;
+use orrery_telemetry::Registrar;
 
 /// 1/16 of the slots is reserved for connections that make no RPCs.
 const RESERVED_DIVISOR: usize = 16;

@@ -15,8 +15,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::authority::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, HEADERS, PREFACE};
-use base::sync::watch;
-use member::{ServingMode, StatusHandle};
+use orrery_concurrency::watch;
+use orrery_member::{ServingMode, StatusHandle};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -8,7 +8,7 @@ use std::{
 use tokio::net::{TcpListener, UnixListener};
 
 use super::connection_limit::{ConnectionLimiter, Slot};
-use base::network::Stream;
+use orrery_net::Stream;
 
 /// A bound socket.
 pub enum Listener {

@@ -35,9 +35,9 @@ use super::{
     socket::AcceptedSocket,
 };
 use crate::grpc::{CertificateName, GrpcRoutes, is_grpc};
-use base::{sync::watch, tls};
-use node::{AuditEvent, Auditor, Client};
-use settings::Settings;
+use orrery_concurrency::watch;
+use orrery_requests::{AuditEvent, Auditor, Client};
+use orrery_settings::Settings;
 
 /// TLS handshake timeout. Each handshake runs in its own task, so a slow one delays no other.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,7 +62,7 @@ pub struct HttpConfig {
     /// whereas they would pass an error status on to their callers.
     pub is_get_only: bool,
     /// What names the holder of a client certificate.
-    pub name_source: tls::NameSource,
+    pub name_source: orrery_tls::NameSource,
     /// Closes a connection when the client's certificate expires.
     pub closes_at_expiry: bool,
 }
@@ -78,7 +78,7 @@ impl From<&Settings> for HttpConfig {
             ping_after: pings.then_some(interval),
             ping_timeout: timeout,
             is_get_only: false,
-            name_source: tls::NameSource::CommonName,
+            name_source: orrery_tls::NameSource::CommonName,
             closes_at_expiry: settings.close_on_cert_expiry,
         }
     }
@@ -260,7 +260,8 @@ impl Server {
             server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
             start.into_stream(tls().await).await
         };
-        let handshake = tls::with_rejected_name(timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)));
+        let handshake =
+            orrery_tls::with_rejected_name(timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)));
         let (handshake, name) = tokio::select! {
             handshake = handshake => handshake,
             () = slot.evicted() => return,
@@ -271,7 +272,8 @@ impl Server {
                 let client = ClientCertificate::read(socket.get_ref().1, &self.config);
                 // Also ends a WebSocket, which outlives its HTTP connection.
                 let end = client.as_ref().and_then(|client| client.expiry);
-                let socket = tls::Expiring::new(socket, end.map(|end| end.plus(EXPIRY_GRACE)));
+                let socket =
+                    orrery_tls::Expiring::new(socket, end.map(|end| end.plus(EXPIRY_GRACE)));
                 let socket = AcceptedSocket::new(Box::new(socket), slot);
                 let must_wait = self.services.must_wait.clone();
                 return self.serve_http(socket, svc, addr, client, must_wait).await;
@@ -280,7 +282,7 @@ impl Server {
             Err(_) => io::Error::new(io::ErrorKind::TimedOut, "i/o timeout"),
         };
         let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
-        let message = tls::go_error(&error);
+        let message = orrery_tls::go_error(&error);
         // Load balancers probe a port by connecting and closing.
         if error.kind() == io::ErrorKind::UnexpectedEof {
             tracing::debug!(remote_addr, server_name, error = message, "{REJECTED}");
@@ -343,7 +345,7 @@ impl Server {
                     () = self.abort.cancelled() => return,
                 }
             }
-            Some(()) = OptionFuture::from(expiry.flatten().map(tls::Expiry::wait)) => {
+            Some(()) = OptionFuture::from(expiry.flatten().map(orrery_tls::Expiry::wait)) => {
                 let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
                 tracing::info!(remote_addr, "closing a connection whose client certificate expired");
                 connection.as_mut().graceful_shutdown();

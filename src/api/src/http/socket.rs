@@ -10,7 +10,7 @@ use std::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::{authority::AuthorityFilter, connection_limit::Slot};
-use base::network::Stream;
+use orrery_net::Stream;
 
 /// The socket owns its slot because a connection upgraded to a WebSocket outlives the task that
 /// accepted it.

@@ -6,18 +6,18 @@ use clap::{ArgGroup, Args};
 use serde_json::Value;
 
 use super::file;
-use base::{
-    proto::throughput::{Budgets, Container, Database, Limit},
+use crate::failure::{Failure, failed};
+use orrery_input::size;
+use orrery_proto::{
     rate_limit::{DEFAULT_CONTAINER, DEFAULT_DATABASE},
-    size,
-    tool::failure::{Failure, failed},
+    throughput::{Budgets, Container, Database, Limit},
 };
 
 /// Rates are cluster-wide request units per second (RU/s); 0 removes a rate.
 #[derive(Clone, Debug, Default, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
 #[command(group = ArgGroup::new("bound").multiple(true))]
-pub(crate) struct Flags {
+pub struct Flags {
     /// Database that the container belongs to. A database groups containers that share a --pool
     /// [default: EtcdDB].
     #[arg(long, short = 'd', alias = "database-name")]
@@ -92,13 +92,13 @@ pub(crate) struct Flags {
 
 /// A change that can be applied to any current configuration.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Change {
+pub struct Change {
     base: Option<Budgets>,
     flags: Flags,
 }
 
 impl Flags {
-    pub(super) fn read(self) -> Result<Change, Failure> {
+    pub fn read(self) -> Result<Change, Failure> {
         Ok(Change { base: self.file.as_deref().map(file::read).transpose()?, flags: self })
     }
 
@@ -138,7 +138,7 @@ impl Change {
     ///
     /// # Errors
     /// Fails if the JSON or the resulting configuration is invalid.
-    pub(crate) fn from_json(json: &Value) -> Result<Change, String> {
+    pub fn from_json(json: &Value) -> Result<Change, String> {
         let change = match json.as_u64().and_then(|rate| u32::try_from(rate).ok()) {
             Some(rate) => {
                 Change { base: None, flags: Flags { throughput: Some(rate), ..Flags::default() } }

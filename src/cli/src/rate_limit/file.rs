@@ -9,14 +9,12 @@ use serde::{
 };
 use serde_json::Value;
 
-use base::{
-    proto::throughput::Budgets,
-    small_file, text_encoding,
-    tool::{
-        failure::{Failure, failed},
-        io_message,
-    },
+use crate::{
+    failure::{Failure, failed},
+    io_message,
 };
+use orrery_input::{small_file, text_encoding};
+use orrery_proto::throughput::Budgets;
 
 /// Maximum JSON values in a file; `show` prints about 200 for each of up to 1,000 tenants. Parsed
 /// values need far more memory than their text.
@@ -76,7 +74,7 @@ pub(super) fn from_json(json: &Value) -> Result<Budgets, String> {
 
 /// Rejects an API model with a duplicate field in its rate limits. [`from_json`] detects all other
 /// errors.
-pub(crate) fn check_duplicates(model: &str) -> serde_json::Result<()> {
+pub fn check_duplicates(model: &str) -> serde_json::Result<()> {
     #[derive(Deserialize)]
     struct Level {
         #[serde(rename = "properties", alias = "databaseAccount")]
@@ -118,10 +116,12 @@ fn normalize(mut budgets: Budgets) -> Budgets {
         *name = name.trim().to_owned();
     }
     if let Some(index) = budgets.limits.iter().position(|l| l.keys == 0 && l.bytes == 0) {
-        eprintln!("Warning: limits[{index}] has neither keys nor bytes, so it limits nothing.");
+        crate::eprintln!(
+            "Warning: limits[{index}] has neither keys nor bytes, so it limits nothing."
+        );
     }
     if let Some(index) = budgets.databases.iter().position(|db| db.pool == 0) {
-        eprintln!("Warning: databases[{index}] has no pool, so it has no effect.");
+        crate::eprintln!("Warning: databases[{index}] has no pool, so it has no effect.");
     }
     budgets
 }

@@ -10,12 +10,12 @@ use clap::Args;
 use flate2::bufread::MultiGzDecoder;
 use serde_json::json;
 
-use audit::{
+use orrery_audit::{
     CHANGES, EVENTS,
     chain::{self, LineHash},
     verify::{Break, Verifier},
 };
-use base::tool::{
+use orrery_cli::{
     Format, Output,
     failure::{Failure, failed},
 };

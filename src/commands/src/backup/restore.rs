@@ -11,29 +11,26 @@ use indicatif::HumanBytes;
 use serde_json::json;
 
 use super::mark_json;
-use crate::{
-    cluster_restore::ClusterRestore,
-    new_member::NewMember,
+use crate::{new_member::NewMember, scratch::Scratch};
+use orrery_backup::{History, Restore, RestorePlan};
+use orrery_cli::{
+    Output,
+    failure::{Failure, failed},
+    print,
+    report::Report,
+};
+use orrery_data_dir::RestoreDir;
+use orrery_etcd_format::ClusterSpec;
+use orrery_fs::{AtomicFile, IfExists};
+use orrery_proto::mark::format_time;
+use orrery_restore::{
+    ClusterRestore,
     point_in_time::{BackupArgs, Fallback, PointInTime, parse_point},
-    scratch::Scratch,
 };
-use backup::{History, Restore, RestorePlan};
-use base::{
-    data_dir::RestoreDir,
-    fs::{AtomicFile, IfExists},
-    proto::mark::format_time,
-    tool::{
-        Output,
-        failure::{Failure, failed},
-        print,
-        report::Report,
-    },
-    types::{ClusterId, Identity, MemberId, Revision},
-};
-use etcd_format::ClusterSpec;
-use state_machine::REVISION_BUMP;
-use storage::{Storage, off_thread};
-use store::membership::ids;
+use orrery_state_machine::REVISION_BUMP;
+use orrery_storage::{Storage, off_thread};
+use orrery_tables::membership::ids;
+use orrery_types::{ClusterId, Identity, MemberId, Revision};
 
 const KUBERNETES_ADVICE: &str = "\
 Stop all API servers and any remaining old members before starting the new members.
@@ -237,7 +234,8 @@ impl Arguments {
         let temp =
             AtomicFile::create(&scratch.path().join("snapshot"), 0o600).map_err(write_error)?;
         let save = move || {
-            etcd_format::save_portable(&storage.snapshot(), &temp.file, &temp.file).map(|_| temp)
+            orrery_etcd_format::save_portable(&storage.snapshot(), &temp.file, &temp.file)
+                .map(|_| temp)
         };
         let temp = off_thread(save).await.map_err(failed)?;
         temp.commit(file, IfExists::Fail, drop).map_err(write_error)?;

@@ -12,23 +12,22 @@ use crate::{
         reader::{Cluster, State},
         scope::prefix_range,
     },
-    point_in_time::BackupArgs,
-    progress::Progress,
     scratch::Scratch,
 };
-use backup::{BackupTimeline, Error, History, ObjectName, Restore, RestorePlan, RestoreTarget};
-use base::{
-    kubernetes,
-    tool::{
-        Output,
-        client::Connection,
-        failure::{Failure, failed},
-        print,
-        report::Report,
-    },
+use orrery_backup::{
+    BackupTimeline, Error, History, ObjectName, Restore, RestorePlan, RestoreTarget,
 };
-use etcd_format::state_digest;
-use storage::{Storage, off_thread};
+use orrery_cli::{
+    Output,
+    client::Connection,
+    failure::{Failure, failed},
+    print,
+    progress::Progress,
+    report::Report,
+};
+use orrery_etcd_format::state_digest;
+use orrery_restore::point_in_time::BackupArgs;
+use orrery_storage::{Storage, off_thread};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -100,7 +99,7 @@ impl Arguments {
         let live = State::Live(&cluster, restored.revision());
         let ranges = [prefix_range(prefix.as_bytes())];
         let change = Changes::new([&restored, &live], &ranges).await?.next().await?;
-        match change.map(|change| kubernetes::key(&change.key)) {
+        match change.map(|change| orrery_values::key(&change.key)) {
             Some(key) => Err(failed(format!("{key} differs from the cluster's at {live}"))),
             None => Ok(format!("{summary}. The cluster has the same keys at that revision.\n")),
         }

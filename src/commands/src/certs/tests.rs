@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt};
 use tempfile::TempDir;
 
 use super::*;
-use base::tls::{AllowList, FlagNames, Protocol, ServerTls, TlsInfo, Trust};
+use orrery_tls::{AllowList, FlagNames, Protocol, ServerTls, TlsInfo, Trust};
 
 fn arguments(out: &Path, hosts: &[&str]) -> Arguments {
     let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
@@ -188,7 +188,7 @@ fn server_certificate_loads() {
         client_cert_auth: true,
         crl: None,
         allowed: AllowList::All,
-        name_source: base::tls::NameSource::CommonName,
+        name_source: orrery_tls::NameSource::CommonName,
         check_address: false,
         protocol: Protocol::default(),
         flags: FlagNames::CLIENTS,

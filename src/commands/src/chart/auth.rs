@@ -1,17 +1,15 @@
 //! Enables authentication, in steps that can be repeated.
 
-use base::proto::EtcdError;
-use base::{
-    proto::{
-        authpb::UserAddOptions,
-        etcdserverpb::{
-            AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest,
-            AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, auth_client::AuthClient,
-        },
-    },
-    tool::{
-        client::{Connection, rpc_failure},
-        failure::Failure,
+use orrery_cli::{
+    client::{Connection, rpc_failure},
+    failure::Failure,
+};
+use orrery_proto::{
+    EtcdError,
+    authpb::UserAddOptions,
+    etcdserverpb::{
+        AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+        AuthUserGrantRoleRequest, auth_client::AuthClient,
     },
 };
 

@@ -8,7 +8,7 @@ use super::{
     api::{Secret, Secrets},
     plan::Ca,
 };
-use base::tls::{CertificateAuthority, Usage, covers_hosts};
+use orrery_tls::{CertificateAuthority, Usage, covers_hosts};
 
 /// Returns the Secrets to write, in order: the CA if it is new, and each of its certificates that
 /// is missing, has expired or lacks a name.

@@ -7,7 +7,7 @@ use super::{
     plan::Plan,
     settings::Settings,
 };
-use base::text_encoding::trim_secret;
+use orrery_input::text_encoding::trim_secret;
 
 const KEY_VOLUMES: [&str; 2] = ["encryption-key", "backup-key"];
 
@@ -186,7 +186,7 @@ pub(super) fn kept_secrets(new: &Settings, secrets: &Secrets) -> Vec<String> {
 pub(super) fn claim_template(installed: &Value, new: &Value) -> Option<String> {
     let claim = |stateful_set: &Value| {
         let spec = &stateful_set["spec"]["volumeClaimTemplates"][0]["spec"];
-        let size = base::size::parse(text(&spec["resources"]["requests"]["storage"]));
+        let size = orrery_input::size::parse(text(&spec["resources"]["requests"]["storage"]));
         (size.ok(), spec["storageClassName"].clone())
     };
     (claim(installed) != claim(new)).then(|| {

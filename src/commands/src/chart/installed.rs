@@ -11,7 +11,7 @@ use super::{
     plan::Plan,
     settings::Settings,
 };
-use base::proto::EtcdError;
+use orrery_proto::EtcdError;
 
 /// The entry of [`Plan::record`].
 const RECORD: &str = "settings.json";
@@ -179,7 +179,7 @@ impl Installed {
     /// Asks the members whether they need no master key but the current one of `old`.
     fn confirms(&self, old: &Settings) -> Result<bool> {
         let (key_file, source) = (tempfile::NamedTempFile::new()?, old.current_key_source());
-        let mut command = Command::new(crate::detached::current_exe());
+        let mut command = Command::new(orrery_cli::current_exe());
         command.arg("encryption");
         match source {
             None => command.args(["status", "--wait"]),
@@ -211,7 +211,7 @@ fn is_rolled_out(stateful_set: &Value) -> bool {
 
 /// Returns whether the members reject this job's credentials, which are those of the new values.
 fn denies_this_job() -> Result<bool> {
-    let mut command = Command::new(crate::detached::current_exe());
+    let mut command = Command::new(orrery_cli::current_exe());
     let output = command.args(["encryption", "status", "--command-timeout=20s"]).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     // A local error, such as an unreadable file, has neither prefix.

@@ -3,13 +3,11 @@
 
 use std::path::Path;
 
-use base::{
-    proto::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient},
-    tool::{
-        client::{Connection, rpc_failure},
-        failure::{Failure, failed},
-    },
+use orrery_cli::{
+    client::{Connection, rpc_failure},
+    failure::{Failure, failed},
 };
+use orrery_proto::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
 
 /// # Errors
 /// Fails unless the members that are in `previous` and not in `names` are known to be removed.
@@ -32,7 +30,7 @@ pub(super) async fn check(
         false => Err(failed(format!(
             "the cluster still has {}; first run `orrery members set {}`",
             dropped.join(", "),
-            base::types::shell::quote(names.join(","))
+            orrery_types::shell::quote(names.join(","))
         ))),
     }
 }

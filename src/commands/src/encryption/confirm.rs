@@ -9,15 +9,13 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{Cluster, MemberState, POLL_INTERVAL, members};
-use base::{
-    proto::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient},
-    tool::{
-        Format,
-        client::rpc_failure,
-        failure::{Failure, failed},
-    },
+use orrery_cli::{
+    Format,
+    client::rpc_failure,
+    failure::{Failure, failed},
 };
-use key_store::MasterKeys;
+use orrery_key_store::MasterKeys;
+use orrery_proto::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
 
 /// Waits until every member needs only one of `keys`, and returns the output.
 ///

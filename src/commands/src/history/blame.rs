@@ -11,22 +11,19 @@ use super::{
     reader::{Sources, State, StateResolver},
     scope::prefix_range,
 };
-use crate::point_in_time::{PointInTime, parse_point};
-use base::{
-    kubernetes,
-    proto::{
-        audit::{AuditRecord, BlameRequest, BlameResponse, KeyBlame},
-        mark::format_time,
-    },
-    tool::{
-        Format, Output,
-        client::rpc_failure,
-        failure::{Failure, failed},
-        print,
-        report::Report,
-        table::{Column, table},
-    },
+use orrery_cli::{
+    Format, Output,
+    client::rpc_failure,
+    failure::{Failure, failed},
+    print,
+    report::Report,
+    table::{Column, table},
 };
+use orrery_proto::{
+    audit::{AuditRecord, BlameRequest, BlameResponse, KeyBlame},
+    mark::format_time,
+};
+use orrery_restore::point_in_time::{PointInTime, parse_point};
 
 /// The error for a server without auditing.
 pub(crate) const UNSUPPORTED: &str = "--endpoints must point to an Orrery release with auditing";
@@ -113,7 +110,7 @@ impl Arguments {
         if self.output.format == Format::Json {
             let json = |key: &KeyBlame| {
                 json!({
-                    "key": kubernetes::key(&key.key),
+                    "key": orrery_values::key(&key.key),
                     "revision": key.revision,
                     "change": change(key),
                     "manager": Some(&key.manager).filter(|manager| !manager.is_empty()),
@@ -127,12 +124,12 @@ impl Arguments {
             let mut who =
                 record.map_or("unknown: auditing was off".to_owned(), AuditRecord::author);
             if !key.manager.is_empty() {
-                who += &format!(", manager {}", kubernetes::key(key.manager.as_bytes()));
+                who += &format!(", manager {}", orrery_values::key(key.manager.as_bytes()));
             }
             let time = record.map_or_else(none, |record| format_time(record.unix_ms));
             let from = record.and_then(AuditRecord::address).map_or_else(none, str::to_owned);
             [
-                kubernetes::quote(&key.key),
+                orrery_values::quote(&key.key),
                 change(key).into(),
                 key.revision.to_string(),
                 time,
@@ -176,7 +173,7 @@ fn change(key: &KeyBlame) -> &'static str {
 async fn page(state: &State<'_>, request: BlameRequest) -> Result<Option<BlameResponse>, Failure> {
     match state {
         State::Restored(restored) => {
-            audit::blame(&restored.view, &request).map(Some).map_err(failed)
+            orrery_audit::blame(&restored.view, &request).map(Some).map_err(failed)
         }
         State::Live(cluster, revision) => {
             match cluster.admin().blame(BlameRequest { revision: *revision, ..request }).await {

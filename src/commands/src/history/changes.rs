@@ -7,16 +7,13 @@ use prost::Message;
 use tonic::Code;
 
 use super::reader::State;
-use crate::progress::Progress;
-use base::proto::EtcdError;
-use base::{
-    proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
-    tool::{
-        client::rpc_failure,
-        failure::{Failure, failed},
-    },
+use orrery_cli::{
+    client::rpc_failure,
+    failure::{Failure, failed},
+    progress::Progress,
 };
-use store::mvcc::Pager;
+use orrery_proto::{EtcdError, etcdserverpb::RangeRequest, mvccpb::KeyValue};
+use orrery_tables::mvcc::Pager;
 
 /// Initial and maximum number of keys per page read from a cluster. The limit doubles while pages
 /// are small.

@@ -9,12 +9,10 @@ use super::{
     reader::{Sources, StateResolver},
     scope::Scope,
 };
-use crate::point_in_time::{PointInTime, parse_point};
-use base::{
-    kubernetes::{self, Block},
-    proto::audit::AuditRecord,
-    tool::{Format, Output, failure::Failure, print, report::Report},
-};
+use orrery_cli::{Format, Output, failure::Failure, print, report::Report};
+use orrery_proto::audit::AuditRecord;
+use orrery_restore::point_in_time::{PointInTime, parse_point};
+use orrery_values::Block;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -57,13 +55,13 @@ impl Arguments {
                 _ => "changed",
             };
             let lines =
-                (!self.keys_only).then(|| lines(&kubernetes::diff(old.as_ref(), new.as_ref())));
+                (!self.keys_only).then(|| lines(&orrery_values::diff(old.as_ref(), new.as_ref())));
             let record = if shows_origins { authors.of(&key).await? } else { None };
             let by = record.as_ref().map(|by| format!("    ({by})\n"));
             let details = by.unwrap_or_default() + &indent(lines.as_deref().unwrap_or_default());
-            let text = format!("{change}  {}\n{details}", kubernetes::quote(&key));
+            let text = format!("{change}  {}\n{details}", orrery_values::quote(&key));
             let json = || {
-                let key = kubernetes::key(&key);
+                let key = orrery_values::key(&key);
                 let origin = record.as_ref().map(AuditRecord::to_json);
                 json!({ "key": key, "change": change, "difference": lines, "origin": origin })
             };

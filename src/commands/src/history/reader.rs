@@ -5,37 +5,31 @@ use bytes::Bytes;
 use clap::Args;
 use tonic::Code;
 
-use crate::{
-    point_in_time::{BackupArgs, Fallback, PointInTime},
+use crate::{scratch::Scratch, session::Session};
+use orrery_backup::{BackupTimeline, History, HistoryFilter, Restore, RestorePlan};
+use orrery_cli::{
+    client::{Connection, rpc_failure},
+    failure::{Failure, failed},
     progress::Progress,
-    scratch::Scratch,
-    session::Session,
 };
-use backup::{BackupTimeline, History, HistoryFilter, Restore, RestorePlan};
-use base::proto::EtcdError;
-use base::{
-    proto::{
-        care::{
-            CareStatusRequest, CareStatusResponse, Coverage, MemberCare, ResolveRequest,
-            care_client::CareClient,
-        },
-        connect::Stage,
-        etcdserverpb::{
-            Member, MemberListRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
-            cluster_client::ClusterClient, kv_client::KvClient,
-            maintenance_client::MaintenanceClient,
-        },
-        mark::format_time,
-        mvccpb::KeyValue,
+use orrery_proto::{
+    EtcdError,
+    care::{
+        CareStatusRequest, CareStatusResponse, Coverage, MemberCare, ResolveRequest,
+        care_client::CareClient,
     },
-    tool::{
-        client::{Connection, rpc_failure},
-        failure::{Failure, failed},
+    connect::Stage,
+    etcdserverpb::{
+        Member, MemberListRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
+        cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
     },
-    types::ClusterId,
+    mark::format_time,
+    mvccpb::KeyValue,
 };
-use storage::{Storage, off_thread};
-use store::{migration, mvcc};
+use orrery_restore::point_in_time::{BackupArgs, Fallback, PointInTime};
+use orrery_storage::{Storage, off_thread};
+use orrery_tables::{migration, mvcc};
+use orrery_types::ClusterId;
 
 // The options that say where states are read from. clap would show a doc comment as help.
 #[derive(Debug, Args)]
@@ -258,7 +252,7 @@ impl<'a> StateResolver<'a> {
         let plan =
             history.plan(self.fallback.resolve(&history, point).await?).await.map_err(failed)?;
         let scratch = Scratch::new(None)?;
-        let restoration = Box::pin(restore(&plan, &scratch.storage()?)).await?;
+        let restoration = Box::pin(orrery_restore::load(&plan, &scratch.storage()?)).await?;
         for missing in &restoration.missing {
             eprintln!("Missing in the backup: {missing}.");
         }
@@ -313,24 +307,4 @@ impl std::fmt::Display for State<'_> {
         let origin = if let State::Restored(_) = self { " (from the backup)" } else { "" };
         write!(f, "revision {}{origin}", self.revision())
     }
-}
-
-/// Restores `plan` into `storage`, showing a progress bar if it takes long.
-pub(crate) async fn restore(plan: &RestorePlan, storage: &Storage) -> Result<Restore, Failure> {
-    let (mut progress, total) = (Progress::new("restoring"), plan.bytes());
-    let result = Restore::run(plan, storage.clone(), &mut |bytes| progress.add(bytes, total)).await;
-    drop(progress);
-    let result = result.map_err(failed)?;
-    for reason in &result.skipped {
-        eprintln!("Warning: {reason}; using an earlier checkpoint.");
-    }
-    let standby = migration::standby(&storage.snapshot()).map_err(failed)?;
-    if standby.stage() == Stage::Copying {
-        return Err(failed("the cluster was still copying its source then; choose another time"));
-    }
-    if standby.copy.is_some() {
-        let storage = storage.clone();
-        off_thread(move || state_machine::discard_copy(&storage)).await.map_err(failed)?;
-    }
-    Ok(result)
 }

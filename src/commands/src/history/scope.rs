@@ -6,11 +6,9 @@ use bytes::Bytes;
 use clap::Args;
 
 use super::{changes::Changes, reader::State};
-use base::{
-    proto::etcdserverpb::RangeRequest,
-    tool::failure::{Failure, failed},
-    types::{REGISTRY, kind_of},
-};
+use orrery_cli::failure::{Failure, failed};
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_types::{REGISTRY, kind_of};
 
 /// Services are the only kind with an extra key segment before the namespace: the kind's prefix,
 /// and its two sub-prefixes.

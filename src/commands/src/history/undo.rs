@@ -21,15 +21,12 @@ use super::{
     reader::{Cluster, Sources, StateResolver},
     scope::Scope,
 };
-use crate::point_in_time::{PointInTime, parse_point};
-use base::{
-    kubernetes,
-    tool::{
-        Output, confirm,
-        failure::{Failure, failed},
-        report::Report,
-    },
+use orrery_cli::{
+    Output, confirm,
+    failure::{Failure, failed},
+    report::Report,
 };
+use orrery_restore::point_in_time::{PointInTime, parse_point};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -101,9 +98,8 @@ impl Arguments {
             let step = planner.step(&change).await?;
             let (action, note) = (step.action.name(), step.note);
             let remark = note.as_ref().map(|note| format!("  ({note})")).unwrap_or_default();
-            let text = format!("{action:6}  {}{remark}\n", kubernetes::quote(&change.key));
-            let json =
-                || json!({ "key": kubernetes::key(&change.key), "action": action, "note": note });
+            let text = format!("{action:6}  {}{remark}\n", orrery_values::quote(&change.key));
+            let json = || json!({ "key": orrery_values::key(&change.key), "action": action, "note": note });
             changes.progress.print(&report.item(text, json));
             if let Some(note) = note.filter(|_| step.is_problem) {
                 problems.add(note, &change.key);

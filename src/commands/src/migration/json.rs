@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::show::{connectivity, key, stage, time};
-use base::proto::connect::{ClusterReport, KindOfKeys, SourceMember, StandbyReport};
+use orrery_proto::connect::{ClusterReport, KindOfKeys, SourceMember, StandbyReport};
 
 pub(super) fn list(clusters: &[ClusterReport]) -> String {
     format!("{:#}\n", clusters.iter().map(cluster).collect::<Value>())

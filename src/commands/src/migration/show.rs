@@ -3,9 +3,9 @@
 use chrono::{DateTime, SecondsFormat};
 use indicatif::HumanBytes;
 
-use base::{
-    proto::connect::{ClusterReport, Connectivity, KindOfKeys, SourceMember, Stage, StandbyReport},
-    tool::table::{Column, table},
+use orrery_cli::table::{Column, table};
+use orrery_proto::connect::{
+    ClusterReport, Connectivity, KindOfKeys, SourceMember, Stage, StandbyReport,
 };
 
 /// Maximum key kinds in the table. JSON output has all of them.

@@ -6,14 +6,12 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 
-use base::{
-    proto::connect::Source,
-    tls::{CertPair, DialFlags, DialTls, Trust},
-    tool::{
-        failure::{Failure, failed},
-        io_message,
-    },
+use orrery_cli::{
+    failure::{Failure, failed},
+    io_message,
 };
+use orrery_proto::connect::Source;
+use orrery_tls::{CertPair, DialFlags, DialTls, Trust};
 
 #[derive(Debug, Args)]
 #[group(id = "source")]
@@ -61,7 +59,7 @@ impl Flags {
         let pair = self.source_cert.clone().zip(self.source_key.clone());
         check("source-cacert", self.source_cacert.as_deref(), pair)?;
         check("proxy-cert", self.proxy_cert.as_deref(), None)?;
-        let (user, password) = base::tool::password::resolve(
+        let (user, password) = orrery_cli::password::resolve(
             &self.source_user,
             self.source_password.as_deref(),
             self.source_password_file.as_deref(),
@@ -104,7 +102,7 @@ fn check(
 fn read_pem(path: Option<&Path>) -> Result<Bytes, Failure> {
     let Some(path) = path else { return Ok(Bytes::new()) };
     let read_error = |error| failed(format!("open {}: {}", path.display(), io_message(&error)));
-    base::small_file::read_pem(path).map(Bytes::from).map_err(read_error)
+    orrery_input::small_file::read_pem(path).map(Bytes::from).map_err(read_error)
 }
 
 /// Adds a scheme if the endpoint has none, as etcdctl does.

@@ -11,14 +11,14 @@ use tokio::time::Instant;
 use tonic::{Status, service::interceptor::InterceptedService, transport::Channel};
 
 use super::{Format, apply};
-use base::{
-    proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient},
+use orrery_cli::{
+    client::{Connection, TokenAuth, rpc_failure},
+    failure::{Failure, failed},
+    table::{Column, table},
+};
+use orrery_proto::{
+    etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient},
     rate_limit::cost::{self, Units},
-    tool::{
-        client::{Connection, TokenAuth, rpc_failure},
-        failure::{Failure, failed},
-        table::{Column, table},
-    },
 };
 
 /// Key range used for the load. It is deleted afterwards.

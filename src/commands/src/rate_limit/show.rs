@@ -3,12 +3,10 @@
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::{Value, json};
 
-use base::{
-    proto::throughput::{
-        Budgets, Container, Limit, MinuteOfUsage, TenantUsage, ThroughputResponse,
-    },
+use orrery_cli::table::{Column, table};
+use orrery_proto::{
     rate_limit::{SYSTEM_DATABASE, cost::Units},
-    tool::table::{Column, table},
+    throughput::{Budgets, Container, Limit, MinuteOfUsage, TenantUsage, ThroughputResponse},
 };
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];

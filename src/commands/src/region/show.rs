@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use base::{
-    proto::region::{Account, Location, RegionMember, RegionsShowResponse, RegionsTiming, Role},
-    tool::{
-        failure::{Exit, Failure, failed},
-        table::{Column, table},
-    },
+use orrery_cli::{
+    failure::{Exit, Failure, failed},
+    table::{Column, table},
+};
+use orrery_proto::region::{
+    Account, Location, RegionMember, RegionsShowResponse, RegionsTiming, Role,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
+pub(crate) enum Format {
     Json,
     Table,
 }
@@ -88,7 +88,7 @@ struct LeaderJson<'a> {
 const HEADINGS: [&str; 7] = ["REGION", "PRIORITY", "STATE", "MEMBER", "ZONE", "ROLE", "LAG"];
 
 /// Placeholder for an empty cell.
-pub(super) const NONE: &str = "-";
+pub(crate) const NONE: &str = "-";
 
 impl Format {
     pub(super) fn parse(name: &str) -> Result<Format, Failure> {
@@ -304,6 +304,6 @@ fn priorities(policy: &Account) -> String {
     policy.locations.iter().map(priority).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn json(value: &impl Serialize) -> Result<String, Failure> {
+pub(crate) fn json(value: &impl Serialize) -> Result<String, Failure> {
     serde_json::to_string(value).map(|text| text + "\n").map_err(failed)
 }

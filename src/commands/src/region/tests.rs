@@ -1,15 +1,12 @@
 //! Tests of argument parsing and output of `orrery region`.
 
 use super::*;
-use base::proto::region::{RegionMember, RegionsShowResponse, RegionsTiming, Role};
+use orrery_proto::region::{RegionMember, RegionsShowResponse, RegionsTiming, Role};
 
 fn request(args: &str) -> Result<Request, Failure> {
     let arguments = ["region"].into_iter().chain(args.split(' ')).map(OsString::from).collect();
     match parse::<Arguments>(arguments)? {
-        Invocation::Run(Arguments { command: AnyCommand::Policy(command), connection, .. }) => {
-            command.request(&connection)
-        }
-        Invocation::Run(other) => panic!("{other:?}"),
+        Invocation::Run(Arguments { command, target }) => command.request(&target.connection),
         Invocation::Print(text) => panic!("{text}"),
     }
 }
@@ -151,7 +148,7 @@ fn adds_region_last_and_removes_any() {
 fn leader_is_in_place_only_if_it_responds_from_the_right_region() {
     let violation = |placement: Placement, region: &str, leader_answered| {
         let leader_region = region.to_owned();
-        let shown = base::proto::region::RegionsShowResponse {
+        let shown = orrery_proto::region::RegionsShowResponse {
             leader: 1,
             leader_region,
             leader_answered,

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use super::{Client, Request, show::write_region, to_failure};
-use base::{
-    proto::region::{Account, RegionsFailoverRequest, RegionsShowRequest, RegionsShowResponse},
-    tool::{client::interrupted, failure::Failure},
+use orrery_cli::{client::interrupted, failure::Failure};
+use orrery_proto::region::{
+    Account, RegionsFailoverRequest, RegionsShowRequest, RegionsShowResponse,
 };
 
 /// Time after which no further attempt begins. Members of a new cluster need a few seconds before

@@ -7,8 +7,8 @@ use std::{
     path::Path,
 };
 
-use base::tool::failure::{Failure, failed};
-use etcd_format::EtcdDataDir;
+use orrery_cli::failure::{Failure, failed};
+use orrery_etcd_format::EtcdDataDir;
 
 /// Magic numbers of compressed files, and the tools that decompress them.
 const COMPRESSION_MAGICS: &[(&[u8], &str)] = &[
@@ -47,7 +47,7 @@ fn describe_dir(path: &str) -> String {
         format!("{path} is inside an etcd data directory: specify its root, {}", ancestor(1))
     } else if dir.join("db").is_file() {
         format!("{path} is inside an etcd data directory: specify its root, {}", ancestor(2))
-    } else if base::data_dir::DataDir::exists(dir) {
+    } else if orrery_data_dir::DataDir::exists(dir) {
         format!("{path} is a data directory; use `orrery snapshot save` on a running member")
     } else {
         format!("{path} is a directory")
@@ -57,7 +57,7 @@ fn describe_dir(path: &str) -> String {
 /// # Errors
 /// Fails if the etcd data directory has no WAL.
 pub(super) fn check_wal(etcd: &EtcdDataDir) -> Result<(), Failure> {
-    match base::data_dir::has_etcd_log(&etcd.wal) {
+    match orrery_data_dir::has_etcd_log(&etcd.wal) {
         true => Ok(()),
         false => Err(failed(format!(
             "no etcd WAL in {}; if etcd ran with --wal-dir, pass that directory as \

@@ -10,17 +10,15 @@ use clap::Args;
 use sha2::{Digest, Sha256};
 
 use super::diagnose;
-use crate::{new_member::NewMember, progress::Progress};
-use base::{
-    data_dir::RestoreDir,
-    telemetry,
-    tool::{
-        failure::{Exit, Failure, failed},
-        io_message,
-    },
+use crate::new_member::NewMember;
+use orrery_cli::{
+    failure::{Exit, Failure, failed},
+    io_message,
+    progress::Progress,
 };
-use etcd_format::{Bump, ClusterSpec, EtcdDataDir, RestoreResult, Source};
-use storage::Storage;
+use orrery_data_dir::RestoreDir;
+use orrery_etcd_format::{Bump, ClusterSpec, EtcdDataDir, RestoreResult, Source};
+use orrery_storage::Storage;
 
 /// Length of the SHA-256 digest that ends a saved snapshot.
 const DIGEST_BYTES: u64 = 32;
@@ -104,13 +102,15 @@ pub(super) fn run(args: Arguments) -> Result<String, Failure> {
     let storage = runtime.map_err(failed)?.block_on(args.member.create_store(&restoring))?;
     let outcome = restore_into(source, storage, bump, &spec).map_err(failed)?;
     restoring.finish().map_err(failed)?;
-    outcome.warnings().for_each(|warning| eprintln!("{}\twarn\t{warning}", telemetry::now()));
+    outcome
+        .warnings()
+        .for_each(|warning| eprintln!("{}\twarn\t{warning}", orrery_telemetry::now()));
     log_info("restored snapshot", file, &data_dir);
     Ok(String::new())
 }
 
 fn find_etcd_dir(path: &str, wal: Option<PathBuf>) -> Option<EtcdDataDir> {
-    let etcd = etcd_format::find(Path::new(path))?;
+    let etcd = orrery_etcd_format::find(Path::new(path))?;
     Some(EtcdDataDir { wal: wal.unwrap_or(etcd.wal), ..etcd })
 }
 
@@ -119,9 +119,11 @@ fn restore_into(
     storage: Storage,
     bump: Option<Bump>,
     spec: &ClusterSpec,
-) -> Result<RestoreResult, etcd_format::Error> {
+) -> Result<RestoreResult, orrery_etcd_format::Error> {
     let mut progress = Progress::new("restoring");
-    etcd_format::restore(source, &storage, bump, spec, &mut |done, total| progress.set(done, total))
+    orrery_etcd_format::restore(source, &storage, bump, spec, &mut |done, total| {
+        progress.set(done, total)
+    })
 }
 
 /// Verifies the file against its trailing digest.
@@ -165,5 +167,5 @@ fn verify(path: &str, skip: bool) -> Result<(), Failure> {
 /// Logs a line in etcdutl's format, which operators and scripts search for.
 fn log_info(message: &str, path: &str, data_dir: &Path) {
     let fields = serde_json::json!({ "path": path, "data-dir": data_dir.to_string_lossy() });
-    eprintln!("{}\tinfo\t{message}\t{fields}", telemetry::now());
+    eprintln!("{}\tinfo\t{message}\t{fields}", orrery_telemetry::now());
 }

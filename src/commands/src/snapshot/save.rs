@@ -8,16 +8,14 @@ use std::{
 use clap::Args;
 use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
-use crate::progress::Progress;
-use api::grpc::{ALLOW_STALE_HEADER, LOGIN_HEADER};
-use base::{
-    fs::{AtomicFile, IfExists, io_message},
-    proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
-    tool::{
-        client::{Connection, interrupted, rpc_failure},
-        failure::{Exit, Failure, failed},
-    },
+use orrery_api::grpc::{ALLOW_STALE_HEADER, LOGIN_HEADER};
+use orrery_cli::{
+    client::{Connection, interrupted, rpc_failure},
+    failure::{Exit, Failure, failed},
+    progress::Progress,
 };
+use orrery_fs::{AtomicFile, IfExists, io_message};
+use orrery_proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient};
 
 /// Length of the trailing digest. A complete snapshot is a multiple of 512 bytes plus this.
 const DIGEST_BYTES: u64 = 32;

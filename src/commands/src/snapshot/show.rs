@@ -2,12 +2,10 @@
 
 use serde::Serialize;
 
-use base::{
-    tool::failure::{Exit, Failure},
-    types::Revision,
-};
-use etcd_format::Status;
-use store::mvcc::HashKv;
+use orrery_cli::failure::{Exit, Failure};
+use orrery_etcd_format::Status;
+use orrery_tables::mvcc::HashKv;
+use orrery_types::Revision;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {

@@ -1,8 +1,8 @@
 //! Tests of the snapshot commands' messages, output formats and exit statuses.
 
 use super::*;
-use etcd_format::Status;
-use store::mvcc::HashKv;
+use orrery_etcd_format::Status;
+use orrery_tables::mvcc::HashKv;
 
 #[track_caller]
 fn fails(args: &[&str], exit: Exit, message: &str) {

@@ -10,22 +10,19 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, transport::Channel};
 
 use super::{Target, etcd};
-use base::proto::{EtcdError, diagnosis::FailureCause};
-use base::{
-    health::{EndpointFailure, Observation, UNCONFIRMED_ACCESS},
-    proto::{
-        diagnosis::{
-            Depth, DiagnoseRequest, DiagnoseResponse, MemberReport,
-            diagnosis_client::DiagnosisClient,
-        },
-        mark::now_ms,
+use orrery_cli::{
+    client::{Connection, rpc_failure},
+    failure::{Exit, Failure, failed},
+};
+use orrery_diagnosis::{EndpointFailure, Observation, UNCONFIRMED_ACCESS};
+use orrery_input::secrets::redact_url;
+use orrery_proto::{
+    EtcdError,
+    diagnosis::{
+        Depth, DiagnoseRequest, DiagnoseResponse, FailureCause, MemberReport,
+        diagnosis_client::DiagnosisClient,
     },
-    secrets::redact_url,
-    tls,
-    tool::{
-        client::{Connection, rpc_failure},
-        failure::{Exit, Failure, failed},
-    },
+    mark::now_ms,
 };
 
 /// Time for asking a process that refuses gRPC why it does.
@@ -91,7 +88,7 @@ pub(crate) async fn collect(target: &Target) -> Result<Collected, Failure> {
         return Err(failed(format!("access is denied: {}; check --user", denied.error)));
     }
     collected.observation.certificates =
-        tls::file_expiries(&Vec::from_iter(connection.certificates()));
+        orrery_tls::file_expiries(&Vec::from_iter(connection.certificates()));
     collected.observation.now = now_ms() / 1000;
     collected.observation.failures.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
     Ok(collected)
@@ -250,7 +247,7 @@ async fn brief(connection: &Connection, url: &str, deadline: Instant) -> Reply {
             Reply::Waiting(body[WAITING.len()..].trim().to_owned())
         }
         // With TLS 1.3, a rejected client certificate shows only on the first read.
-        Ok(Err(error)) if tls::is_alert(&error) => Reply::Failed(
+        Ok(Err(error)) if orrery_tls::is_alert(&error) => Reply::Failed(
             Failure::new(Exit::Interrupted, format!("tls: {error}"))
                 .with_cause(FailureCause::of_dial(&error)),
         ),

@@ -5,20 +5,18 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use base::{
-    proto::{
-        diagnosis::{ListedMember, MemberReport},
-        etcdserverpb::{
-            AlarmMember, AlarmType, MemberListRequest, StatusRequest,
-            cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
-        },
-    },
-    telemetry::Buckets,
-    tool::{
-        client::{Connection, rpc_failure},
-        failure::Failure,
+use orrery_cli::{
+    client::{Connection, rpc_failure},
+    failure::Failure,
+};
+use orrery_proto::{
+    diagnosis::{ListedMember, MemberReport},
+    etcdserverpb::{
+        AlarmMember, AlarmType, MemberListRequest, StatusRequest, cluster_client::ClusterClient,
+        maintenance_client::MaintenanceClient,
     },
 };
+use orrery_telemetry::Buckets;
 
 /// Time for the parts of a report that may be missing.
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(1);

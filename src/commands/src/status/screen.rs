@@ -2,11 +2,8 @@
 
 use indicatif::HumanBytes;
 
-use base::{
-    health::{Assessment, Finding, MemberRow, Severity, format_age},
-    kubernetes,
-    tool::table::{Column, table},
-};
+use orrery_cli::table::{Column, table};
+use orrery_diagnosis::{Assessment, Finding, MemberRow, Severity, format_age};
 
 const LINES: usize = 24;
 const COLUMNS: usize = 100;
@@ -74,7 +71,7 @@ fn cells(member: &MemberRow, all: bool) -> [String; 10] {
 
 /// Keeps the end of `text`, where the names of one cluster's members usually differ.
 fn shorten(text: &str, width: usize) -> String {
-    let text = kubernetes::escape(text);
+    let text = orrery_values::escape(text);
     match text.chars().count().checked_sub(width) {
         Some(excess @ 1..) => format!("…{}", text.chars().skip(excess + 1).collect::<String>()),
         _ => text,
@@ -101,7 +98,7 @@ fn finding(finding: &Finding) -> Vec<String> {
 /// Breaks `text` at spaces, but not within a command in backquotes. Escapes control characters,
 /// because members and their names come from the network.
 fn wrap(text: &str, first: &str, indent: &str) -> Vec<String> {
-    let (text, mut is_command) = (kubernetes::escape(text), false);
+    let (text, mut is_command) = (orrery_values::escape(text), false);
     let words = text.split(|c| {
         is_command ^= c == '`';
         c == ' ' && !is_command
@@ -122,7 +119,7 @@ fn wrap(text: &str, first: &str, indent: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::health::Observation;
+    use orrery_diagnosis::Observation;
 
     #[test]
     fn large_cluster_fits_one_screen() {

@@ -6,16 +6,14 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::history::reader::Cluster;
-use base::{
-    proto::{
-        care::MemberCare,
-        etcdserverpb::{MemberListRequest, cluster_client::ClusterClient},
-        health::Condition,
-    },
-    tool::{
-        client::{Connection, rpc_failure},
-        failure::Failure,
-    },
+use orrery_cli::{
+    client::{Connection, rpc_failure},
+    failure::Failure,
+};
+use orrery_proto::{
+    care::MemberCare,
+    etcdserverpb::{MemberListRequest, cluster_client::ClusterClient},
+    health::Condition,
 };
 
 /// Time for one client URL to return its metrics.

@@ -1,7 +1,7 @@
 //! Tells how to return to an earlier release, and what would prevent that.
 
 use super::UpgradeCheck;
-use base::{proto::region::RegionMember, types::Format};
+use orrery_proto::{Format, region::RegionMember};
 
 /// The newest command format of the previous release.
 const PREVIOUS_RELEASE: Format = Format::AUDIT;
@@ -31,7 +31,7 @@ impl UpgradeCheck {
         let mut text = "To roll back, do the same with the old binary. For 0.3.0 or earlier, move \
                         each member's\n  files out of member/ first: CHANGELOG.md#return-to-030\n"
             .to_owned();
-        let store = storage::Format::NEWEST as u32;
+        let store = orrery_storage::Format::NEWEST as u32;
         let mut converted = self.restart_order();
         converted.retain(|member| {
             self.runs_first_release(member)
@@ -70,7 +70,7 @@ impl UpgradeCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::{care::MemberCare, region::RegionsShowResponse};
+    use orrery_proto::{care::MemberCare, region::RegionsShowResponse};
 
     /// Member `a` supports `format` and uses `noted_format`. Member `b` reports nothing.
     fn advice(format: u32, noted_format: u32, is_b_connected: bool) -> String {

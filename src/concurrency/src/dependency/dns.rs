@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{Dependency, Kind, single_flight::SingleFlight};
-use crate::proto::diagnosis::FailureCause;
+use orrery_proto::diagnosis::FailureCause;
 
 static FORWARD: SingleFlight<Result<Vec<SocketAddr>, Arc<io::Error>>> = SingleFlight::new("dns");
 static REVERSE: SingleFlight<Option<String>> = SingleFlight::new("dns-reverse");

@@ -3,7 +3,7 @@
 use tempfile::TempDir;
 
 use super::*;
-use crate::data_dir::{DataDir, RELEASE_GUARD, is_adopted};
+use crate::{DataDir, RELEASE_GUARD, is_adopted};
 
 const TOKEN: Token<'static> = Token { value: "t", is_set: false };
 

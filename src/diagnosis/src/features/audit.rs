@@ -1,6 +1,6 @@
 //! The finding about audit logs that stay empty.
 
-use crate::health::{
+use crate::{
     Code, Finding,
     Severity::{Note, Warning},
     cluster::Cluster,

@@ -1,9 +1,7 @@
 //! Findings about things outside a member's process that are hung or slow.
 
-use crate::{
-    health::{Code, Finding, Severity::Warning, cluster::Cluster},
-    proto::care::stalled_dependency::Kind,
-};
+use crate::{Code, Finding, Severity::Warning, cluster::Cluster};
+use orrery_proto::care::stalled_dependency::Kind;
 
 pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -1,6 +1,6 @@
 //! Findings about members that cannot use the cluster's read mode.
 
-use crate::health::{Code, Finding, Severity::Warning, cluster::Cluster};
+use crate::{Code, Finding, Severity::Warning, cluster::Cluster};
 
 const FIX: &str = "Reads are correct, but slower. Check the members' time daemons and \
                    --clock-error-bound, or run `orrery read-mode set read-index`.";

@@ -1,10 +1,8 @@
 //! Findings about the region policy.
 
-use crate::{
-    health::{Code, Finding, Severity::Note, cluster::Cluster},
-    proto::{command::Role, region::Account},
-    types::shell::quote,
-};
+use crate::{Code, Finding, Severity::Note, cluster::Cluster};
+use orrery_proto::{command::Role, region::Account};
+use orrery_types::shell::quote;
 
 pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let Some(policy) = cluster.reference.and_then(|report| report.region_policy.as_ref()) else {

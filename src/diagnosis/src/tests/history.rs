@@ -1,7 +1,7 @@
 //! Tests of the advice that depends on the cluster's past.
 
 use super::*;
-use crate::proto::care::{BackupOwner, HistoryIdentity, history_identity::Origin};
+use orrery_proto::care::{BackupOwner, HistoryIdentity, history_identity::Origin};
 
 /// Returns member `a` after all others were removed, as seen through the endpoints of `a` and `b`.
 fn survivor(origin: Origin) -> Observation {

@@ -7,7 +7,7 @@ use super::{
     BUCKET_BYTES, ELEMENT_BYTES, Error, IS_BUCKET, META_BYTES, Meta, PAGE_HEADER_BYTES, PageType,
     u16_at, u32_at, u64_at,
 };
-use base::fs::ReadAt;
+use orrery_fs::ReadAt;
 
 /// Bounds on the page size, which bbolt takes from the OS.
 const PAGE_BYTES_MIN: u32 = 1 << 10;

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::v2_store;
 use crate::{Error, replay::NORMAL};
-use base::proto::{
+use orrery_proto::{
     etcddisk::{
         ConfChange, Entry, InternalRaftRequest, MemberAttributesSet, V2Request, conf_change::Type,
     },

@@ -8,7 +8,7 @@ use super::{
     list::{List, Rules},
     v2_store,
 };
-use base::proto::etcddisk::{
+use orrery_proto::etcddisk::{
     ConfChange, Entry, InternalRaftRequest, MemberAttributesSet, V2Request, conf_change::Type,
     member_attributes_set::Attributes,
 };

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::list::{self, List};
-use base::proto::etcdserverpb::Member;
+use orrery_proto::etcdserverpb::Member;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::{SourceSnapshot, decode};
 use crate::{Error, names};
-use base::{proto::mvccpb::KeyValue, types::Revision};
-use store::mvcc::{self, LiveKeys, View};
+use orrery_proto::mvccpb::KeyValue;
+use orrery_tables::mvcc::{self, LiveKeys, View};
+use orrery_types::Revision;
 
 /// Evidence that both have the same history, from weakest to strongest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

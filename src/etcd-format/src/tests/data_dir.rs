@@ -11,15 +11,15 @@ use tempfile::TempDir;
 
 use super::{export, history, import, put, store};
 use crate::{Error, EtcdDataDir, Source, find};
-use ::store::{auth, mvcc::View};
-use base::proto::{
+use orrery_proto::{
     etcddisk::{self, InternalRaftRequest},
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
         CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
 };
-use storage::Storage;
+use orrery_storage::Storage;
+use orrery_tables::{auth, mvcc::View};
 
 /// Builds an etcd data directory: a bbolt file, and a WAL with later entries.
 struct Fixture {

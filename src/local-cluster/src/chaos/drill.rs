@@ -11,7 +11,8 @@ use super::{
     inject::{EndReason, Injector, print_line},
 };
 use crate::{up::plan::Plan, wan::fault::Direction};
-use base::{fs::stall::SyncDelay, tool::client::duration};
+use orrery_cli::client::duration;
+use orrery_fs::stall::SyncDelay;
 
 /// Latency that a `slow` fault adds in each direction, and a `slow-disk` fault to each fsync.
 const SLOW_LATENCY: Duration = Duration::from_millis(200);

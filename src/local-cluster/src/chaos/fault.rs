@@ -6,7 +6,7 @@ use crate::{
     up::plan::Plan,
     wan::fault::{Direction, Effect, Fault, Selector},
 };
-use base::fs::stall::SyncDelay;
+use orrery_fs::stall::SyncDelay;
 
 /// A requested fault. [`FaultPlan::resolve`] resolves its names.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::cluster_dir::{ClusterDir, State};
-use base::proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
+use orrery_proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
 
 /// Timeout of one status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -20,12 +20,10 @@ use crate::{
         fault::{ActiveFault, unix_ms},
     },
 };
-use base::{
-    fs::stall::{Stall, StallControl, SyncDelay},
-    proto::{
-        etcdserverpb::{MoveLeaderRequest, maintenance_client::MaintenanceClient},
-        region::{RegionsFailoverRequest, regions_client::RegionsClient},
-    },
+use orrery_fs::stall::{Stall, StallControl, SyncDelay};
+use orrery_proto::{
+    etcdserverpb::{MoveLeaderRequest, maintenance_client::MaintenanceClient},
+    region::{RegionsFailoverRequest, regions_client::RegionsClient},
 };
 
 /// Time after a fault's planned end at which the simulated WAN or the member ends it on its own.
@@ -316,5 +314,5 @@ fn start_missing(output: &ClusterDir, selected: impl Fn(&str) -> bool) -> Result
 }
 
 pub(super) fn print_line(text: &str) {
-    base::tool::print(&format!("{text}\n"));
+    orrery_cli::print(&format!("{text}\n"));
 }

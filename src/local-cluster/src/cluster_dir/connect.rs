@@ -9,11 +9,9 @@ use tonic::{Code, Status, transport::Channel};
 
 use super::{ClusterDir, State};
 use crate::up::plan::{MemberSpec, Role};
-use base::{
-    network::dial::GrpcTarget,
-    tls::{CertPair, DialTls, Mismatch, Trust, Usage},
-    tool::client::TLS_FLAGS,
-};
+use orrery_cli::client::TLS_FLAGS;
+use orrery_net::dial::GrpcTarget;
+use orrery_tls::{CertPair, DialTls, Mismatch, Trust, Usage};
 
 /// Allows for several intercontinental round trips; a TLS connection needs 3.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

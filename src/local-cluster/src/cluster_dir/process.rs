@@ -27,7 +27,7 @@ impl Process {
     }
 
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
-        base::fs::write_atomic(path, serde_json::to_string(self)?, super::MODE_PUBLIC)
+        orrery_fs::write_atomic(path, serde_json::to_string(self)?, super::MODE_PUBLIC)
     }
 
     /// Returns whether the process is alive. A zombie counts as exited.

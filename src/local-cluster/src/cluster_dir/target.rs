@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use super::{ClusterDir, DIRECTORY, State};
-use base::{tls::CertPair, tool::client::Connection};
+use orrery_cli::client::Connection;
+use orrery_tls::CertPair;
 
 /// Targets the cluster in `dir`. If neither `dir` nor the connection specifies a cluster, targets
 /// the one running in the default directory, if any.

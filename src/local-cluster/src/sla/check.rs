@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::Serialize;
 
 use super::probe::{Op, Outcome, Probe};
-use base::types::Level;
+use orrery_types::Level;
 
 /// A read that violated its consistency level.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -14,7 +14,7 @@ use super::{
     stats::NANOS,
     summary::Summary,
 };
-use base::types::Level;
+use orrery_types::Level;
 
 /// The style includes a background, so that the image is legible on any page.
 const STYLE: &str = include_str!("diagram.css");

@@ -5,10 +5,8 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use tonic::{Status, service::interceptor::InterceptedService, transport::Channel};
 
-use base::{
-    proto::EtcdError,
-    tool::client::{TokenAuth, log_in},
-};
+use orrery_cli::client::{TokenAuth, log_in};
+use orrery_proto::EtcdError;
 
 /// A connection that sends the current token.
 pub(crate) type Authenticated = InterceptedService<Channel, TokenAuth>;

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use base::types::Level;
+use orrery_types::Level;
 
 /// A request that takes longer counts as failed even if it succeeds later, as in the Cosmos DB SLA.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);

@@ -25,13 +25,11 @@ use super::{
     member::Member,
     probe::{Op, Outcome, Probe, TIMEOUT},
 };
-use base::{
-    proto::etcdserverpb::{
-        PutRequest, RangeRequest, StatusRequest, kv_client::KvClient,
-        maintenance_client::MaintenanceClient,
-    },
-    types::Level,
+use orrery_proto::etcdserverpb::{
+    PutRequest, RangeRequest, StatusRequest, kv_client::KvClient,
+    maintenance_client::MaintenanceClient,
 };
+use orrery_types::Level;
 
 /// Value size, within the 1 KB requests that such SLAs assume.
 const VALUE_BYTES: usize = 256;

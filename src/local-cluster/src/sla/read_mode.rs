@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{member::Member, probe::TIMEOUT};
-use base::proto::care::{CareStatusRequest, MemberCare, care_client::CareClient};
+use orrery_proto::care::{CareStatusRequest, MemberCare, care_client::CareClient};
 
 /// The read mode, as sampled before and after a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ impl ReadModes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::read_mode::{ReadMode, ReadModeStatus};
+    use orrery_proto::read_mode::{ReadMode, ReadModeStatus};
 
     #[test]
     fn names_changes_and_fallbacks() {

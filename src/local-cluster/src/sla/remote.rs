@@ -16,13 +16,11 @@ use super::{
     run::{History, Region},
     runner,
 };
-use base::{
-    proto::{
-        care::{CareStatusRequest, care_client::CareClient},
-        etcdserverpb::{DeleteRangeRequest, kv_client::KvClient},
-    },
-    secrets::redact_url,
-    tool::client::{Connection, rpc_failure},
+use orrery_cli::client::{Connection, rpc_failure};
+use orrery_input::secrets::redact_url;
+use orrery_proto::{
+    care::{CareStatusRequest, care_client::CareClient},
+    etcdserverpb::{DeleteRangeRequest, kv_client::KvClient},
 };
 
 /// A value of `--region`.

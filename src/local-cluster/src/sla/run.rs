@@ -142,7 +142,7 @@ impl History {
 mod tests {
     use super::*;
     use crate::sla::probe::Outcome;
-    use base::types::Level;
+    use orrery_types::Level;
 
     fn history() -> History {
         let region =

@@ -13,7 +13,7 @@ use super::{
         throughput, windows,
     },
 };
-use base::types::Level;
+use orrery_types::Level;
 
 /// Window for short drills, in seconds.
 pub(crate) const MINUTE: u64 = 60;

@@ -16,10 +16,8 @@ use super::{
     stats::{NANOS, Tally},
     summary::{Gaps, Summary},
 };
-use base::{
-    kubernetes::escape,
-    tool::table::{self, Column},
-};
+use orrery_cli::table::{self, Column};
+use orrery_values::escape;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 

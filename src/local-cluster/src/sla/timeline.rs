@@ -11,7 +11,7 @@ use super::{
     stats::{NANOS, Tally, nearest_rank},
     summary::Summary,
 };
-use base::types::Level;
+use orrery_types::Level;
 
 // The layout, in pixels.
 const WIDTH: f64 = 880.0;

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::wan::matrix::Matrix;
-use base::region::{self, MemberLocation};
+use orrery_region_policy::MemberLocation;
 
 /// ARM's upper limits for bounded staleness.
 const STALENESS_PREFIX_MAX: u64 = 2_147_483_647;
@@ -58,9 +58,9 @@ pub(crate) enum Level {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
-    Regions(#[from] region::Rejection),
+    Regions(#[from] orrery_region_policy::Rejection),
     #[error("{0}; --witness REGION starts one")]
-    TwoRegions(region::Rejection),
+    TwoRegions(orrery_region_policy::Rejection),
     #[error(
         "cannot place a witness in {0}: the region already has members; a witness needs its own \
          region"
@@ -120,11 +120,13 @@ impl Account {
     ) -> Result<(), Error> {
         let priorities =
             self.locations.iter().map(|loc| (loc.location_name.as_str(), loc.failover_priority));
-        let policy = region::RegionPolicy::new(region::sort_by_priority(priorities)?)?;
+        let policy = orrery_region_policy::RegionPolicy::new(
+            orrery_region_policy::sort_by_priority(priorities)?,
+        )?;
         let mut names: Vec<&String> = policy.locations.iter().map(|loc| &loc.name).collect();
         for name in &self.read_only_locations {
             if names.contains(&name) {
-                return Err(region::Rejection::DuplicateRegion(name.clone()).into());
+                return Err(orrery_region_policy::Rejection::DuplicateRegion(name.clone()).into());
             }
             names.push(name);
         }
@@ -144,9 +146,11 @@ impl Account {
                 return Err(Error::RoundTrip((*other).clone(), (*region).clone()));
             }
         }
-        let result = region::check_locations(&policy.locations, members);
+        let result = orrery_region_policy::check_locations(&policy.locations, members);
         result.map_err(|err| match err {
-            region::Rejection::TwoRegions { .. } if self.witness_location.is_none() => {
+            orrery_region_policy::Rejection::TwoRegions { .. }
+                if self.witness_location.is_none() =>
+            {
                 Error::TwoRegions(err)
             }
             err => Error::Regions(err),

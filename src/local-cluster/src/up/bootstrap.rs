@@ -9,7 +9,7 @@ use tonic::{Code, Status, transport::Channel};
 
 use super::{account::Account, change::Change};
 use crate::cluster_dir::{ClusterDir, State};
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{MoveLeaderRequest, maintenance_client::MaintenanceClient},
     region::{
         Account as PolicyProto, Location, RegionMember, RegionsConfigureRequest,

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{anyhow, bail};
 
 use crate::cluster_dir::{STRONG_CLIENT, State};
-use base::tls::{CaSet, CertPair, PEER_CA_FILE, Usage, covers_hosts};
+use orrery_tls::{CaSet, CertPair, PEER_CA_FILE, Usage, covers_hosts};
 
 const VALIDITY_YEARS: u32 = 10;
 

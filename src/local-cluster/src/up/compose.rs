@@ -14,10 +14,7 @@ use anyhow::{Context, anyhow, ensure};
 use tokio::time::sleep;
 
 use super::launch;
-use crate::{
-    cluster_dir::{self, ClusterDir, Container, NETWORK, State, capture, engine},
-    detached::current_exe,
-};
+use crate::cluster_dir::{self, ClusterDir, Container, NETWORK, State, capture, engine};
 
 /// Base image for hosts whose OS release has no known image.
 const DEFAULT_IMAGE: &str = "debian:bookworm-slim";
@@ -137,7 +134,7 @@ fn build(output: &ClusterDir, state: &State) -> anyhow::Result<()> {
     let context = || dir.display().to_string();
     fs::create_dir_all(&dir).with_context(context)?;
     let copy = dir.join("orrery");
-    fs::copy(current_exe(), &copy).with_context(context)?;
+    fs::copy(orrery_cli::current_exe(), &copy).with_context(context)?;
     // Debug info can be most of the binary, and containers do not need it.
     let _ = capture(Command::new("strip").arg("--strip-debug").arg(&copy));
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();

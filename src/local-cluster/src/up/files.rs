@@ -125,6 +125,6 @@ fn environment(output: &ClusterDir) -> String {
     format!(
         "# Environment for etcdctl; also pass --cert, --key and --endpoints.\nexport \
          ETCDCTL_CACERT={}\n",
-        base::types::shell::quote(output.path("ca.crt"))
+        orrery_types::shell::quote(output.path("ca.crt"))
     )
 }

@@ -283,8 +283,8 @@ pub(super) fn next_step(dir: &Path, state: &State) -> String {
     let (file, kubectl) = (dir.join(files::kubeconfig(&master.region)), plane.programs.kubectl());
     format!(
         "KUBECONFIG={} {} get nodes\n  ",
-        base::types::shell::quote(file),
-        base::types::shell::quote(kubectl)
+        orrery_types::shell::quote(file),
+        orrery_types::shell::quote(kubectl)
     )
 }
 

@@ -21,7 +21,7 @@ use crate::{
     detached,
     wan::control::{self, Request, Response},
 };
-use base::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, kv_client::KvClient};
+use orrery_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, kv_client::KvClient};
 
 /// Overall startup timeout. Allows for elections between the most distant regions on a busy
 /// machine.
@@ -213,11 +213,11 @@ fn member_arguments(output: &ClusterDir, state: &State, i: usize) -> Vec<OsStrin
         ("--initial-cluster-token", state.deployment.clone().into()),
         ("--cert-file", file("etcdserver.crt".to_owned())),
         ("--key-file", file("etcdserver.key".to_owned())),
-        ("--trusted-ca-file", ca_bundle(base::tls::CLIENT_CA_FILE)),
+        ("--trusted-ca-file", ca_bundle(orrery_tls::CLIENT_CA_FILE)),
         ("--client-cert-auth", "true".into()),
         ("--peer-cert-file", file(format!("{peer}.crt"))),
         ("--peer-key-file", file(format!("{peer}.key"))),
-        ("--peer-trusted-ca-file", ca_bundle(base::tls::PEER_CA_FILE)),
+        ("--peer-trusted-ca-file", ca_bundle(orrery_tls::PEER_CA_FILE)),
         ("--peer-client-cert-auth", "true".into()),
         ("--log-outputs", "stderr".into()),
     ];

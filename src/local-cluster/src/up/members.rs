@@ -22,12 +22,9 @@ use super::{
     plan::Role,
 };
 use crate::cluster_dir::{self, ClusterDir, State, engine, stop};
-use base::{
-    data_dir,
-    proto::etcdserverpb::{
-        Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-        StatusRequest, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
-    },
+use orrery_proto::etcdserverpb::{
+    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    StatusRequest, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
 };
 
 /// Retry timeout for adding or removing a member. The cluster rejects changes until its members
@@ -50,7 +47,7 @@ pub(super) fn evicted(output: &ClusterDir, state: &State) -> Vec<String> {
     let names = state.plan.members.iter().map(|m| m.name.clone());
     let data = output.path(cluster_dir::DATA);
     let (names, dirs): (Vec<_>, Vec<_>) = names.map(|name| (name.clone(), data.join(name))).unzip();
-    let evicted = data_dir::find_abandoned(&dirs);
+    let evicted = orrery_data_dir::find_abandoned(&dirs);
     names.into_iter().zip(evicted).filter_map(|(name, is_out)| is_out.then_some(name)).collect()
 }
 
@@ -298,5 +295,5 @@ async fn leave(output: &ClusterDir, state: &State, name: &str) -> anyhow::Result
 /// Removes a file or a directory tree, if it exists.
 fn remove_all(path: &Path) -> anyhow::Result<()> {
     let result = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    base::fs::ignore_not_found(result).with_context(|| path.display().to_string())
+    orrery_fs::ignore_not_found(result).with_context(|| path.display().to_string())
 }

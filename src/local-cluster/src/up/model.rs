@@ -64,7 +64,8 @@ pub(super) enum Error {
 impl ApiModel {
     pub(super) fn parse(text: &str) -> Result<ApiModel, Error> {
         let document = serde_json::from_str(text).map_err(|error| syntax_error(&error, text))?;
-        crate::rate_limit::check_duplicates(text).map_err(|error| syntax_error(&error, text))?;
+        orrery_cli::rate_limit::check_duplicates(text)
+            .map_err(|error| syntax_error(&error, text))?;
         let document = without_nulls(document);
         check_paths(&document, "")?;
         let mut reader = Reader { warnings: Vec::new() };

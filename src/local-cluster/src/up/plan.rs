@@ -13,11 +13,9 @@ use crate::wan::{
     matrix::{Matrix, location_name},
     topology::host_name,
 };
-use base::{
-    region::{self, MemberLocation},
-    small_file::read_text,
-    tool::find_binary,
-};
+use orrery_cli::find_binary;
+use orrery_input::small_file::read_text;
+use orrery_region_policy::MemberLocation;
 
 /// Defaults for a cluster that no flag specifies.
 const DEFAULT_REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
@@ -308,8 +306,14 @@ fn dns_prefix(
         log.warn(&format!("apimodel: missing masterProfile.dnsPrefix will use {prefix:?}"));
     }
     let name = prefix.to_lowercase();
-    let is_label = region::is_valid_name(&name) && !name.starts_with('-') && !name.ends_with('-');
-    ensure!(is_label, "DNS prefix {prefix:?}: {}, no leading or trailing -", region::NAME_RULE);
+    let is_label = orrery_region_policy::is_valid_name(&name)
+        && !name.starts_with('-')
+        && !name.ends_with('-');
+    ensure!(
+        is_label,
+        "DNS prefix {prefix:?}: {}, no leading or trailing -",
+        orrery_region_policy::NAME_RULE
+    );
     Ok(name)
 }
 

@@ -5,10 +5,8 @@ use std::{fs::DirBuilder, os::unix::fs::DirBuilderExt};
 use anyhow::{Context, ensure};
 
 use crate::cluster_dir::{BACKUP, BACKUP_KEY, ClusterDir, DATA, MASTER_KEY, State};
-use base::{
-    data_dir::{KEYS_FILE, locate},
-    encryption::random_bytes,
-};
+use orrery_data_dir::{KEYS_FILE, locate};
+use orrery_encryption::random_bytes;
 
 /// Checks that the protection of `flag` can be switched on, which members do when they start.
 ///

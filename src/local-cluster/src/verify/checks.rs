@@ -14,7 +14,7 @@ use crate::{
     cluster_dir::{ClusterDir, State},
     up::plan::Role,
 };
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
         PutRequest, RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest,

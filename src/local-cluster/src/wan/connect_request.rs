@@ -5,7 +5,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
 use tokio::io::AsyncRead;
 
-use base::network::http_head;
+use orrery_net::http_head;
 
 /// Maximum size of a request head. Orrery and Go both send about 150 bytes.
 const HEAD_BYTES_MAX: usize = 8 << 10;

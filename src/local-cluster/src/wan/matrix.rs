@@ -49,7 +49,7 @@ pub(crate) enum Error {
     Shape { names: usize, rows: usize },
     #[error("{0:?} is listed twice")]
     Duplicate(String),
-    #[error("{0:?} is not a valid region name: {rule}", rule = base::region::NAME_RULE)]
+    #[error("{0:?} is not a valid region name: {rule}", rule = orrery_region_policy::NAME_RULE)]
     Name(String),
     #[error("{from} to {to}: {value} is not a valid round trip: expected 0 to 60000 milliseconds")]
     Value { from: String, to: String, value: f64 },
@@ -88,7 +88,7 @@ impl Matrix {
             return Err(Error::Shape { names: size, rows: self.milliseconds.len() });
         }
         for (i, name) in self.names.iter().enumerate() {
-            if !base::region::is_valid_name(name) {
+            if !orrery_region_policy::is_valid_name(name) {
                 return Err(Error::Name(name.clone()));
             }
             if self.names[..i].contains(name) {

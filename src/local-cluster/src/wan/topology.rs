@@ -5,7 +5,6 @@ use std::{net::SocketAddr, path::PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::matrix::{self, Matrix};
-use base::region;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -53,7 +52,7 @@ pub(crate) struct Relay {
 pub(crate) enum Error {
     #[error("{kind} {name:?} is listed twice")]
     Duplicate { kind: &'static str, name: String },
-    #[error("{kind} {name:?}: {rule}", rule = region::NAME_RULE)]
+    #[error("{kind} {name:?}: {rule}", rule = orrery_region_policy::NAME_RULE)]
     Name { kind: &'static str, name: String },
     #[error("{kind} {name:?} refers to unknown region {region:?}")]
     Region { kind: &'static str, name: String, region: String },
@@ -123,7 +122,7 @@ fn check_names<'a>(
 ) -> Result<(), Error> {
     let mut seen: Vec<&String> = Vec::new();
     for name in names {
-        if !region::is_valid_name(name) {
+        if !orrery_region_policy::is_valid_name(name) {
             return Err(Error::Name { kind, name: name.clone() });
         }
         if seen.contains(&name) {

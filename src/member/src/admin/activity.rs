@@ -10,14 +10,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::growth::forecast;
 use crate::status::StatusHandle;
-use base::{
-    proto::{
-        activity::{ActivityPoint, ActivityRequest, MemberActivity},
-        diagnosis::GrowthForecast,
-    },
-    telemetry::{Buckets, METRICS},
+use orrery_proto::{
+    activity::{ActivityPoint, ActivityRequest, MemberActivity},
+    diagnosis::GrowthForecast,
 };
-use node::quota::Quota;
+use orrery_requests::quota::Quota;
+use orrery_telemetry::{Buckets, METRICS};
 
 /// The period that is kept.
 const SPAN: Duration = Duration::from_hours(24);

@@ -1,17 +1,15 @@
 //! Serves `orrery blame`, and changes the audit settings.
 
 use super::Admin;
-use base::{
-    proto::{
-        audit::{AuditSet, BlameRequest, BlameResponse},
-        command::command::Operation,
-        mark::now_ms,
-    },
-    types::Format,
+use orrery_proto::{
+    Format,
+    audit::{AuditSet, BlameRequest, BlameResponse},
+    command::command::Operation,
+    mark::now_ms,
 };
-use node::{Error, Freshness};
-use storage::off_thread;
-use store::membership;
+use orrery_requests::{Error, Freshness};
+use orrery_storage::off_thread;
+use orrery_tables::membership;
 
 /// Every audited read is compared with all prefixes.
 const READ_PREFIXES_MAX: usize = 64;
@@ -27,7 +25,7 @@ impl Admin {
         freshness: Freshness,
     ) -> Result<BlameResponse, Error> {
         let view = self.ctx.reader.view(freshness).await?;
-        Ok(off_thread(move || audit::blame(view.keys(), &req)).await?)
+        Ok(off_thread(move || orrery_audit::blame(view.keys(), &req)).await?)
     }
 
     /// Replaces the audit settings, unless they are in force already.

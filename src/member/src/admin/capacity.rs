@@ -7,15 +7,13 @@ use tokio::time::sleep;
 use tracing::info;
 
 use super::Admin;
-use base::{
-    proto::{
-        capacity::{Capacity, MemberCapacity, SetCapacityRequest, SetCapacityResponse},
-        command::command::Operation,
-    },
-    types::Format,
+use orrery_proto::{
+    Format,
+    capacity::{Capacity, MemberCapacity, SetCapacityRequest, SetCapacityResponse},
+    command::command::Operation,
 };
-use node::{Error, Freshness};
-use store::membership::{Members, Role};
+use orrery_requests::{Error, Freshness};
+use orrery_tables::membership::{Members, Role};
 
 /// Anything smaller is a size without its unit.
 const QUOTA_BYTES_MIN: i64 = 1 << 20;

@@ -5,18 +5,16 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::Admin;
-use crate::admin_rpc::{AdminContext, AdminRpcError};
-use base::{
-    proto::{
-        care::admin_peer_request::Query,
-        encryption::{KeyRotation, RotateKeysRequest, RotateKeysResponse},
-    },
-    types::MemberId,
-};
-use node::{
-    Error, Quota,
+use crate::{
+    admin_rpc::{AdminContext, AdminRpcError},
     encryption::{Encryption, EncryptionDeps},
 };
+use orrery_proto::{
+    care::admin_peer_request::Query,
+    encryption::{KeyRotation, RotateKeysRequest, RotateKeysResponse},
+};
+use orrery_requests::{Error, Quota};
+use orrery_types::MemberId;
 
 /// Time for a member to create a key, which takes two calls to a KMS.
 const ROTATE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -46,7 +44,7 @@ impl Admin {
             let (key, error) = match reply {
                 Ok(reply) => (reply.data_key, String::new()),
                 Err(AdminRpcError::Unsupported) => {
-                    (String::new(), key_store::Error::Disabled.to_string())
+                    (String::new(), orrery_key_store::Error::Disabled.to_string())
                 }
                 Err(error) => (String::new(), error.to_string()),
             };
@@ -57,7 +55,7 @@ impl Admin {
 
     /// Creates a data key on this member, and returns its ID.
     pub(super) async fn rotate_key(&self) -> Result<String, Error> {
-        let disabled = || Error::Refused(key_store::Error::Disabled.to_string());
+        let disabled = || Error::Refused(orrery_key_store::Error::Disabled.to_string());
         Ok(self.encryption.as_ref().ok_or_else(disabled)?.rotate().await?.to_string())
     }
 }

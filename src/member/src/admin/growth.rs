@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use base::proto::diagnosis::GrowthForecast;
+use orrery_proto::diagnosis::GrowthForecast;
 
 /// The windows, in seconds. Short ones notice fast growth early; long ones see slow growth through
 /// the flushes of the store.

@@ -9,19 +9,17 @@ use tokio::time::Instant;
 
 use super::Admin;
 use crate::admin_rpc::RPC_TIMEOUT;
-use base::{
-    proto::{
-        activity::{ActivityRequest, MemberActivity},
-        care::{KindDigest, admin_peer_request::Query},
-        mark::now_ms,
-    },
-    sync::watch,
-    types::{KeyRange, Revision},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    activity::{ActivityRequest, MemberActivity},
+    care::{KindDigest, admin_peer_request::Query},
+    mark::now_ms,
 };
-use node::{Error, Freshness};
-use state_machine::View;
-use storage::off_thread;
-use store::mvcc::{self, Directory};
+use orrery_requests::{Error, Freshness};
+use orrery_state_machine::View;
+use orrery_storage::off_thread;
+use orrery_tables::mvcc::{self, Directory};
+use orrery_types::{KeyRange, Revision};
 
 /// Statistics are refreshed after this time, but collection runs at most 1/20 of the time.
 const STATS_TTL: Duration = Duration::from_secs(30);

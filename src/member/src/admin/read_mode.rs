@@ -4,15 +4,14 @@ use futures::future::join_all;
 use tracing::info;
 
 use super::Admin;
-use base::{
-    proto::{
-        care::MemberCare,
-        command::command::Operation,
-        read_mode::{ReadMode, ReadModeSet, ReadModeStatus},
-    },
-    types::{Format, MemberId},
+use orrery_proto::{
+    Format,
+    care::MemberCare,
+    command::command::Operation,
+    read_mode::{ReadMode, ReadModeSet, ReadModeStatus},
 };
-use node::{Error, Freshness};
+use orrery_requests::{Error, Freshness};
+use orrery_types::MemberId;
 
 impl Admin {
     /// Returns the read mode, and whether this member can use it.

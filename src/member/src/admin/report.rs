@@ -8,20 +8,17 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Admin, KeyFile};
 use crate::admin_rpc::AdminRpcError;
-use base::proto::diagnosis::FailureCause;
-use base::{
-    dependency::{self, Dependency, single_flight::SingleFlight},
-    proto::{
-        care::{ClockRequest, ReportRequest, admin_peer_request::Query},
-        diagnosis::{Exposure, ListedMember, MemberReport, PeerLink},
-        etcdserverpb::Member,
-        mark::now_ms,
-    },
-    tls::{LoadedCertificates, ServerTls},
-    types::MemberId,
+use orrery_concurrency::dependency::{self, Dependency, single_flight::SingleFlight};
+use orrery_proto::{
+    care::{ClockRequest, ReportRequest, admin_peer_request::Query},
+    diagnosis::{Exposure, FailureCause, ListedMember, MemberReport, PeerLink},
+    etcdserverpb::Member,
+    mark::now_ms,
 };
-use node::Freshness;
-use store::{alarm::Kind, membership::Members};
+use orrery_requests::Freshness;
+use orrery_tables::{alarm::Kind, membership::Members};
+use orrery_tls::{LoadedCertificates, ServerTls};
+use orrery_types::MemberId;
 
 /// Time for all probes of one link.
 const PROBE_TIME: Duration = Duration::from_millis(1100);

@@ -1,8 +1,8 @@
 //! Adds alarms, membership changes and capacity changes to the member's timeline.
 
 use crate::status::StatusHandle;
-use base::proto::{activity::EventKind, health::Condition};
-use store::{alarm::Alarms, membership::Members};
+use orrery_proto::{activity::EventKind, health::Condition};
+use orrery_tables::{alarm::Alarms, membership::Members};
 
 /// Records changes until the member stops.
 pub(super) async fn record_changes(status: &StatusHandle) {

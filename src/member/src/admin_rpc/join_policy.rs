@@ -11,11 +11,9 @@ use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 use super::Options;
-use base::{
-    dependency::{Dependency, Kind, single_flight::SingleFlight},
-    small_file::{GENERATE_ADVICE, SecretFile, Weakness},
-    tls::{self, TlsInfo},
-};
+use orrery_concurrency::dependency::{Dependency, Kind, single_flight::SingleFlight};
+use orrery_input::small_file::{GENERATE_ADVICE, SecretFile, Weakness};
+use orrery_tls::TlsInfo;
 
 /// Time for reading the CA files. The joining member repeats its request.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,7 +99,7 @@ impl ListenerTls {
         static READS: SingleFlight<bool> = SingleFlight::new("ca-files");
         let ListenerTls { clients, peers } = self.clone();
         let files = Dependency::new(Kind::TlsFiles, "the CA files");
-        let read = READS.run(files, move || tls::clients_pass_as_peers(&clients, &peers));
+        let read = READS.run(files, move || orrery_tls::clients_pass_as_peers(&clients, &peers));
         !matches!(timeout(READ_TIMEOUT, read).await, Ok(Ok(false)))
     }
 }
@@ -111,7 +109,7 @@ mod tests {
     use std::fs;
 
     use super::{JoinRefusal::*, *};
-    use base::tls::{CLIENT_CA_FILE, CaSet, CertPair, FlagNames, PEER_CA_FILE, Trust};
+    use orrery_tls::{CLIENT_CA_FILE, CaSet, CertPair, FlagNames, PEER_CA_FILE, Trust};
 
     fn options(can_join: bool, by_certificate: bool, token: Option<Option<Weakness>>) -> Options {
         let token = token.map(|weakness| JoinToken { digest: "token".into(), weakness });

@@ -8,10 +8,8 @@ use std::{
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
-use base::{
-    dependency::{Dependency, Kind, single_flight::SingleFlight},
-    small_file::SecretFile,
-};
+use orrery_concurrency::dependency::{Dependency, Kind, single_flight::SingleFlight};
+use orrery_input::small_file::SecretFile;
 
 /// A file that takes longer is reported as a stalled dependency instead.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);

@@ -3,13 +3,11 @@
 use std::{path::PathBuf, sync::Arc};
 
 use super::{JoinPolicy, KeyFile, ListenerTls};
-use audit::chain::Destination;
-use backup::BackupStore;
-use base::{
-    proto::{capacity::CompactionRetention, diagnosis::Exposure},
-    tls::ServerTls,
-};
-use key_store::KeyStore;
+use orrery_audit::chain::Destination;
+use orrery_backup::BackupStore;
+use orrery_key_store::KeyStore;
+use orrery_proto::{capacity::CompactionRetention, diagnosis::Exposure};
+use orrery_tls::ServerTls;
 
 /// Configuration for backup, integrity checks and joining.
 #[derive(Clone, Default)]

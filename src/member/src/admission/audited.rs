@@ -1,14 +1,12 @@
 //! Counts denials, and passes them and other events of admission to the audit log.
 
 use super::Admission;
-use base::{
-    proto::audit::Origin,
-    telemetry::METRICS,
-    types::{KeyRange, Revision},
-};
-use node::{AuditEvent, AuditedWatch, Caller, Error, Freshness, PresentedCredentials};
-use state_machine::Rejection;
-use store::auth;
+use orrery_proto::audit::Origin;
+use orrery_requests::{AuditEvent, AuditedWatch, Caller, Error, Freshness, PresentedCredentials};
+use orrery_state_machine::Rejection;
+use orrery_tables::auth;
+use orrery_telemetry::METRICS;
+use orrery_types::{KeyRange, Revision};
 
 impl Admission {
     /// Verifies a password, and returns a new token with the current revision.

@@ -1,16 +1,14 @@
 //! Per-request inputs to the admission steps.
 
-use base::{
-    proto::etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-        LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-        TxnRequest, compare::CompareTarget, request_op::Request,
-    },
-    types::KeyRange,
+use orrery_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    TxnRequest, compare::CompareTarget, request_op::Request,
 };
-use node::{Freshness, RequestCost, quota::cost};
-use state_machine::{Authorizer, AuthzError, prefix_quota::Write};
-use store::{auth::Access, mvcc::txn::is_serializable};
+use orrery_requests::{Freshness, RequestCost, quota::cost};
+use orrery_state_machine::{Authorizer, AuthzError, prefix_quota::Write};
+use orrery_tables::{auth::Access, mvcc::txn::is_serializable};
+use orrery_types::KeyRange;
 
 /// A key or lease request.
 pub trait Admissible: RequestCost {

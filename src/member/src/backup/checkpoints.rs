@@ -6,9 +6,9 @@ use tokio::{sync::mpsc, time::sleep};
 use tracing::info;
 
 use super::{RETRY, UploadKind, Uploader, log_chunks::cost};
-use backup::{Error, ObjectName};
-use base::proto::care::{BackupCheckpoint, BackupPart, Mark};
-use storage::{Scope, Snapshot, spawn_off_thread, yielding};
+use orrery_backup::{Error, ObjectName};
+use orrery_proto::care::{BackupCheckpoint, BackupPart, Mark};
+use orrery_storage::{Scope, Snapshot, spawn_off_thread, yielding};
 
 /// Number of 1 MiB export chunks per part.
 const PART_CHUNKS: usize = 8;
@@ -83,7 +83,7 @@ impl Uploader<'_> {
         spawn_off_thread(async move {
             let mut export = snapshot.export_scope(Scope::Backup);
             loop {
-                let part: Result<Vec<_>, storage::Error> =
+                let part: Result<Vec<_>, orrery_storage::Error> =
                     yielding(|| export.by_ref().take(PART_CHUNKS).collect());
                 if part.as_ref().is_ok_and(Vec::is_empty) || tx.send(part).await.is_err() {
                     return;

@@ -23,7 +23,7 @@ impl Backup {
                 if since.elapsed() < IDLE_TIME {
                     continue;
                 }
-                if let Err(error) = self.ctx.proposer.command(backup::timestamp()).await {
+                if let Err(error) = self.ctx.proposer.command(orrery_backup::timestamp()).await {
                     debug!(%error, "failed to record the time");
                 }
             }

@@ -6,8 +6,8 @@ use tokio::time::sleep;
 use tracing::error;
 
 use super::Backup;
-use backup::{BackupStore, Error, History};
-use base::small_file::GENERATE_ADVICE;
+use orrery_backup::{BackupStore, Error, History};
+use orrery_input::small_file::GENERATE_ADVICE;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -7,10 +7,10 @@ use prost::Message;
 use tokio::time::{Instant, sleep_until};
 
 use super::{TICK, UploadKind, Uploader};
-use backup::{Error, INFLIGHT_CHUNKS_MAX, ObjectName, advance, for_backup};
-use base::proto::care::{BackupChunk, BackupEntry, Mark};
-use raft_log::LogReader;
-use storage::off_thread;
+use orrery_backup::{Error, INFLIGHT_CHUNKS_MAX, ObjectName, advance, for_backup};
+use orrery_proto::care::{BackupChunk, BackupEntry, Mark};
+use orrery_raft_log::LogReader;
+use orrery_storage::off_thread;
 
 /// Maximum size of the commands in a chunk.
 const CHUNK_BYTES_MAX: usize = 4 << 20;

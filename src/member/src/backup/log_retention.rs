@@ -6,11 +6,9 @@ use tokio::time::sleep;
 
 use super::Backup;
 use crate::admin_rpc::RPC_TIMEOUT;
-use base::{
-    proto::care::{CareStatusRequest, MemberCare, admin_peer_request::Query},
-    types::LogId,
-};
-use storage::free_bytes;
+use orrery_proto::care::{CareStatusRequest, MemberCare, admin_peer_request::Query};
+use orrery_storage::free_bytes;
+use orrery_types::LogId;
 
 /// Interval between polls of the leader's backup progress.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -8,10 +8,10 @@ use tracing::{error, info};
 
 use super::{RETRY, UploadKind, Uploader};
 use crate::admin_rpc::AdminRpcError;
-use backup::{Error, ObjectName, Restore, RestorePlan, RestoreTarget, Retention};
-use base::proto::{care::admin_peer_request::Query, mark::now_ms};
-use storage::{Snapshot, Storage, free_bytes, off_thread};
-use store::membership::Role;
+use orrery_backup::{Error, ObjectName, Restore, RestorePlan, RestoreTarget, Retention};
+use orrery_proto::{care::admin_peer_request::Query, mark::now_ms};
+use orrery_storage::{Snapshot, Storage, free_bytes, off_thread};
+use orrery_tables::membership::Role;
 
 /// Interval between access checks, unless restore tests are more frequent. Also the RPC timeout.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -184,11 +184,11 @@ impl Uploader<'_> {
         if free < needed {
             return Err(no_space(&format!("{needed} bytes are needed, and {free} are free")));
         }
-        etcd_format::scratch_dir(&dir).map_err(|error| no_space(&error))
+        orrery_etcd_format::scratch_dir(&dir).map_err(|error| no_space(&error))
     }
 }
 
 async fn hash(snapshot: Snapshot) -> Result<u64, Error> {
-    let hash = off_thread(move || etcd_format::state_digest(&snapshot)).await;
+    let hash = off_thread(move || orrery_etcd_format::state_digest(&snapshot)).await;
     hash.map_err(|error| Error::NotFound(error.to_string()))
 }

@@ -6,12 +6,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::{Backup, TICK, UploadKind};
-use base::{
-    panics::contain,
-    proto::care::{BackupCheckpoint, BackupStatus},
-    telemetry::METRICS,
-};
-use node::Error;
+use orrery_concurrency::panics::contain;
+use orrery_proto::care::{BackupCheckpoint, BackupStatus};
+use orrery_requests::Error;
+use orrery_telemetry::METRICS;
 
 /// Timeout for listing the objects of the latest state.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -98,7 +96,7 @@ impl Backup {
     }
 
     /// Checks that the objects of the latest state exist, and triggers a new timeline if not.
-    pub(super) async fn check_objects(&self) -> Result<(), backup::Error> {
+    pub(super) async fn check_objects(&self) -> Result<(), orrery_backup::Error> {
         fail::fail_point!("backup-unchecked", |_| Ok(()));
         let current = || {
             let progress = self.progress.borrow();
@@ -128,10 +126,10 @@ impl Backup {
             None => "member has no --backup-to".to_owned(),
             Some(store) => match store.get::<BackupCheckpoint>(name).await {
                 Ok(_) => return Ok(()),
-                Err(backup::Error::Missing(_)) => {
+                Err(orrery_backup::Error::Missing(_)) => {
                     format!("its {} is not the leader's; all members must share it", store.url())
                 }
-                Err(backup::Error::WrongKey(_)) => "member has another key".to_owned(),
+                Err(orrery_backup::Error::WrongKey(_)) => "member has another key".to_owned(),
                 Err(error) => error.to_string(),
             },
         };

@@ -4,14 +4,14 @@
 use tracing::warn;
 
 use super::Backup;
-use backup::{BackupStore, BackupTimeline, Error, History, TimelineEnd};
-use base::proto::{
+use orrery_backup::{BackupStore, BackupTimeline, Error, History, TimelineEnd};
+use orrery_proto::{
     care::{HistoryIdentity, Mark, history_identity::Origin},
     command::{MemberPublish, command::Operation},
 };
-use node::Freshness;
-use storage::off_thread;
-use store::membership::history;
+use orrery_requests::Freshness;
+use orrery_storage::off_thread;
+use orrery_tables::membership::history;
 
 /// Relation of the local log to the end of a timeline.
 enum Relation {
@@ -104,7 +104,8 @@ impl Backup {
         let read = move || (log.entries(id.index..id.index + 1, 0), log.continues_from(id));
         let (entries, continues) = off_thread(read).await;
         let differs = entries.unwrap_or_default().first().is_some_and(|local| {
-            local.id != id || end.entry.as_ref().is_some_and(|e| *e != backup::for_backup(local))
+            local.id != id
+                || end.entry.as_ref().is_some_and(|e| *e != orrery_backup::for_backup(local))
         });
         Ok(if differs || id.index > applied.index || id.term > applied.term {
             Relation::Conflicts

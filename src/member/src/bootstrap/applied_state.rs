@@ -6,17 +6,19 @@ use crate::{
     Options,
     bootstrap::apply_notifier::{ApplyNotifier, AuthState},
 };
-use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch};
-use node::{
+use orrery_concurrency::watch;
+use orrery_proto::throughput::BudgetsSet;
+use orrery_region_policy::RegionPolicy;
+use orrery_requests::{
     auth::Tokens,
     compaction::{Compactions, hashes::Hashes},
     lease::lessor::Lessor,
     proposal::pending::PendingProposals,
 };
-use state_machine::{AuthCache, rate_limit, region_policy};
-use storage::Storage;
-use store::{alarm::Alarms, membership::Members, migration::Connections, mvcc::Head};
-use watch_hub::WatchHub;
+use orrery_state_machine::{AuthCache, rate_limit, region_policy};
+use orrery_storage::Storage;
+use orrery_tables::{alarm::Alarms, membership::Members, migration::Connections, mvcc::Head};
+use orrery_watch_hub::WatchHub;
 
 impl AuthState {
     pub(crate) fn new(options: &Options) -> AuthState {
@@ -45,7 +47,7 @@ impl AppliedState {
         hub: &WatchHub,
         pending: &PendingProposals,
         lessor: &Arc<OnceLock<Lessor>>,
-    ) -> Result<(AppliedState, ApplyNotifier), storage::Error> {
+    ) -> Result<(AppliedState, ApplyNotifier), orrery_storage::Error> {
         let snapshot = storage.snapshot();
         let (members, members_rx) = watch::channel(Arc::new(Members::read(&snapshot)?));
         let policy = region_policy::read(&snapshot)?.map(Arc::new);

@@ -5,22 +5,27 @@ use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 use tracing::{error, info};
 
-use base::{proto::throughput::BudgetsSet, region::RegionPolicy, sync::watch, types::Identity};
-use node::{
+use orrery_concurrency::watch;
+use orrery_proto::throughput::BudgetsSet;
+use orrery_raft::{ApplyEvent, EntryType};
+use orrery_region_policy::RegionPolicy;
+use orrery_requests::{
     auth::Tokens, compaction::Compactions, lease::lessor::Lessor,
     proposal::pending::PendingProposals,
 };
-use raft::{ApplyEvent, EntryType};
-use state_machine::{AuthCache, Compaction, Reply, RulesVersion, View, rate_limit, region_policy};
-use storage::Storage;
-use store::{
+use orrery_state_machine::{
+    AuthCache, Compaction, Reply, RulesVersion, View, rate_limit, region_policy,
+};
+use orrery_storage::Storage;
+use orrery_tables::{
     alarm::Alarms,
     auth,
     membership::Members,
     migration::Connections,
     mvcc::{self, Head},
 };
-use watch_hub::WatchHub;
+use orrery_types::Identity;
+use orrery_watch_hub::WatchHub;
 
 /// The in-memory auth state: tokens and cached permissions.
 #[derive(Clone)]

@@ -2,8 +2,8 @@
 
 use std::{io, path::Path, sync::Arc, time::Instant};
 
-use base::telemetry::METRICS;
-use raft_log::{File, FileSystem};
+use orrery_raft_log::{File, FileSystem};
+use orrery_telemetry::METRICS;
 
 /// A file system wrapper that times writes and syncs.
 pub(crate) struct MeteredFileSystem(pub(crate) Arc<dyn FileSystem>);

@@ -11,18 +11,18 @@ use crate::{
     membership::{address_lookup, peer_address::PeerAddressResolver},
     recovery::QuorumRecovery,
 };
-use base::{
-    proto::care::{AdminPeerReply, admin_peer_request::Query},
-    proto::peer::{
+use orrery_concurrency::watch;
+use orrery_migration::MigrationSender;
+use orrery_proto::{
+    care::{AdminPeerReply, admin_peer_request::Query},
+    peer::{
         CampaignReply, HeldVote, LeaseOrderReply, LeaseRenewReply, LeaseTimeToLiveReply,
         LeasesRenewReply, LogSharedReply, MemberHealthReply, MemberPromoteReply, NotLeader,
         ReadIndexReply, reply::Reply, request::Request,
     },
-    sync::watch,
-    types::{LeaseId, MemberId},
 };
-use migration::MigrationSender;
-use node::{
+use orrery_raft::{Raft, ReadError, VoteReport};
+use orrery_requests::{
     compaction::hashes::Hashes,
     health::HealthMonitor,
     lease::lessor::Lessor,
@@ -30,7 +30,7 @@ use node::{
     proposal::handler::ProposalHandler,
     rate_limit::LocalUsage,
 };
-use raft::{Raft, ReadError, VoteReport};
+use orrery_types::{LeaseId, MemberId};
 
 type Services = (PeerVersions, MigrationSender, LocalUsage, AdminRpcHandler, HealthMonitor);
 
@@ -263,7 +263,7 @@ fn to_vote(HeldVote { member, term, node }: HeldVote) -> VoteReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::care::AdminPeerRequest;
+    use orrery_proto::care::AdminPeerRequest;
 
     #[test]
     fn only_members_may_change_the_cluster() {

@@ -10,23 +10,21 @@ use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{ExitReason, Options, bootstrap::peer_requests::PeerRequestHandler};
-use base::{
-    proto::{
-        care::history_identity::Origin,
-        peer::{self, request::Request},
-    },
-    sync::watch,
-    telemetry::traces,
-    types::{ClusterId, MemberId, Timing},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    care::history_identity::Origin,
+    peer::{self, request::Request},
 };
-use node::{peer_rpc::request, spans};
-use raft::{
+use orrery_raft::{
     PAYLOAD_BYTES_MAX,
     message::RemoteError,
     transport::{self, PeerFilter, Refusal},
 };
-use storage::Storage;
-use store::membership::{Members, history};
+use orrery_requests::{peer_rpc::request, spans};
+use orrery_storage::Storage;
+use orrery_tables::membership::{Members, history};
+use orrery_telemetry::traces;
+use orrery_types::{ClusterId, MemberId, Timing};
 
 /// Rejects members that have lost their data, and removed members that Raft no longer needs.
 pub(crate) struct MemberFilter {
@@ -175,8 +173,8 @@ fn payload_bytes_max(request_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::{care::HistoryIdentity, etcdserverpb::Member};
-    use store::membership::MemberRow;
+    use orrery_proto::{care::HistoryIdentity, etcdserverpb::Member};
+    use orrery_tables::membership::MemberRow;
 
     /// Member 1 is listed. 2 is removed but still in the Raft configuration. 3 is fully removed.
     fn filter() -> (MemberFilter, watch::Receiver<Option<ExitReason>>) {
@@ -190,7 +188,7 @@ mod tests {
             ..Members::default()
         };
         let (exit, exit_rx) = watch::channel(None);
-        let storage = Storage::open(storage::Location::Memory).unwrap();
+        let storage = Storage::open(orrery_storage::Location::Memory).unwrap();
         let members = watch::channel(Arc::new(members)).1;
         let filter = MemberFilter::new((MemberId(1), 11), members, storage, exit);
         filter.set_participants(watch::channel(BTreeSet::from([MemberId(1), MemberId(2)])).1);

@@ -2,12 +2,16 @@
 
 use futures::{FutureExt, future::BoxFuture};
 
-use crate::{Options, election::witness, integrity::corruption::CorruptionConfig};
-use node::log_retention::{self, LogRetention};
-use raft::{Raft, StartError};
-use raft_log::LogReader;
-use storage::{Scope, Storage};
-use store::membership::{Members, Role};
+use crate::{
+    Options,
+    election::witness,
+    integrity::corruption::CorruptionConfig,
+    log_retention::{self, LogRetention},
+};
+use orrery_raft::{Raft, StartError};
+use orrery_raft_log::LogReader;
+use orrery_storage::{Scope, Storage};
+use orrery_tables::membership::{Members, Role};
 
 /// Checks that the configured role is consistent with the membership list. A mismatch that a stale
 /// list hides is rejected later by the cluster (`membership/publish.rs`).
@@ -48,7 +52,7 @@ pub(crate) fn retain_log(
     raft: Raft,
     storage: Storage,
     log: LogReader,
-    quota: &node::Quota,
+    quota: &orrery_requests::Quota,
 ) -> BoxFuture<'static, ()> {
     let (bytes_max, quota) = match options.labels.role() {
         Role::Voter | Role::Read => {

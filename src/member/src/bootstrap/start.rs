@@ -26,13 +26,15 @@ use crate::{
     },
     memory::MemoryTuner,
 };
-use base::{
-    network::PeerUrl,
-    proto::{etcdserverpb::Member, peer::ProcessStart},
-    sync::watch,
-    types::Timing,
+use orrery_concurrency::watch;
+use orrery_net::PeerUrl;
+use orrery_proto::{etcdserverpb::Member, peer::ProcessStart};
+use orrery_raft::{
+    LocalReads, Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError,
+    transport::BoundListener,
 };
-use node::{
+use orrery_raft_log::LogReader;
+use orrery_requests::{
     BackgroundTasks, Error, Freshness,
     compaction::Compactions,
     leadership::transfer_leader,
@@ -40,13 +42,9 @@ use node::{
     proposal::pending::PendingProposals,
     version::VersionInfo,
 };
-use raft::{
-    LocalReads, Peers, Raft, RaftDeps, RaftHandler, RaftService, StartError,
-    transport::BoundListener,
-};
-use raft_log::LogReader;
-use storage::Storage;
-use store::membership::Members;
+use orrery_storage::Storage;
+use orrery_tables::membership::Members;
+use orrery_types::Timing;
 
 type Jobs = Vec<BoxFuture<'static, ()>>;
 

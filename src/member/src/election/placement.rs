@@ -16,22 +16,20 @@ use tokio::{
 use tracing::{info, warn};
 
 use crate::Options;
-use base::{
-    proto::{
-        command::{AccountSet, command::Operation},
-        peer::{FollowerStatus, RegionLeadReply, region_lead_reply::Outcome},
-    },
-    region::{self, Decision, Health, MemberView, RegionPolicy},
-    sync::watch,
-    types::MemberId,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    command::{AccountSet, command::Operation},
+    peer::{FollowerStatus, RegionLeadReply, region_lead_reply::Outcome},
 };
-use node::{
+use orrery_raft::{Follower, Raft};
+use orrery_region_policy::{Decision, Health, MemberView, RegionPolicy};
+use orrery_requests::{
     health::{Eligibility, HealthMonitor},
     leadership::{leader_ticker, transfer_leader},
     proposal::Proposer,
 };
-use raft::{Follower, Raft};
-use store::membership::{Labels, Members, Role};
+use orrery_tables::membership::{Labels, Members, Role};
+use orrery_types::MemberId;
 
 /// Interval between checks of leader placement.
 const TICK: Duration = Duration::from_millis(200);
@@ -108,7 +106,7 @@ impl Placement {
             false => {
                 let members = self.0.members.borrow().clone();
                 let views = self.member_views(&members, &followers);
-                match region::best_in_region(&views, region) {
+                match orrery_region_policy::best_in_region(&views, region) {
                     None => Outcome::NoCandidate,
                     Some(to) if self.transfer_to(to, region).await => Outcome::Done,
                     Some(_) => Outcome::TransferFailed,
@@ -178,7 +176,7 @@ impl Placement {
         let members = self.0.members.borrow().clone();
         let views = self.member_views(&members, &followers);
         if let Some(policy) = self.policy() {
-            return region::successor(&policy, &views, self.0.raft.id());
+            return orrery_region_policy::successor(&policy, &views, self.0.raft.id());
         }
         let rank = |id| Some((self.0.health.eligibility(id), followers.get(&id)?.lag, id));
         let ranks = views.iter().filter(|view| view.can_lead).filter_map(|view| rank(view.id));
@@ -196,7 +194,7 @@ impl Placement {
         let is_allowed = |policy: Arc<RegionPolicy>| {
             let leaders = ids().filter(|id| members.is_data_voter(*id));
             let regions = leaders.map(|id| members.labels(id).region.as_str());
-            region::may_campaign(&policy, &self.0.labels.region, regions)
+            orrery_region_policy::may_campaign(&policy, &self.0.labels.region, regions)
         };
         let eligible = !self.is_witness() && self.policy().is_none_or(is_allowed);
         if eligible != self.0.raft.may_campaign() {
@@ -258,7 +256,7 @@ impl Placement {
                 *time = Duration::ZERO;
             }
         }
-        match region::decide(policy, &views, self.0.raft.id()) {
+        match orrery_region_policy::decide(policy, &views, self.0.raft.id()) {
             Decision::Stay => (),
             Decision::Transfer(to) => {
                 let region = members.labels(to).region.clone();

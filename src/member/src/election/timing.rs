@@ -21,20 +21,18 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::election::placement::Placement;
-use base::{
-    proto::{
-        command::{TimingSet, command::Operation},
-        peer::{self, TimingReply, TimingRequest},
-    },
-    sync::watch,
-    telemetry::METRICS,
-    types::{MemberId, Timing},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    command::{TimingSet, command::Operation},
+    peer::{self, TimingReply, TimingRequest},
 };
-use node::{leadership::leader_ticker, peer_rpc::request, proposal::Proposer};
-use raft::{DetectionFloor, Raft};
-use store::membership::{
+use orrery_raft::{DetectionFloor, Raft};
+use orrery_requests::{leadership::leader_ticker, peer_rpc::request, proposal::Proposer};
+use orrery_tables::membership::{
     ClusterTiming, Members, Retune, TIMING_DEFAULT, TimingInput, recommend_timing,
 };
+use orrery_telemetry::METRICS;
+use orrery_types::{MemberId, Timing};
 
 /// Interval at which the leader polls members, and each member checks for a leader.
 const TICK: Duration = Duration::from_secs(1);

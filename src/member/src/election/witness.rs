@@ -11,10 +11,10 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::{Options, election::placement::Placement};
-use base::proto::peer::LogShared;
-use node::{leadership::transfer_leader, peer_rpc::leader_client::LeaderClient};
-use raft::{Leadership, PROMOTE_LAG_MAX, Raft};
-use storage::share_of_disk;
+use orrery_proto::peer::LogShared;
+use orrery_raft::{Leadership, PROMOTE_LAG_MAX, Raft};
+use orrery_requests::{leadership::transfer_leader, peer_rpc::leader_client::LeaderClient};
+use orrery_storage::share_of_disk;
 
 /// Delay before a failed leadership transfer is retried.
 const RETRY: Duration = Duration::from_millis(100);

@@ -12,16 +12,14 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{Integrity, scrub::first_scrub_delay};
-use base::{
-    proto::care::{DigestRequest, KindDigest, Mark, Mismatch, admin_peer_request::Query},
-    types::{MemberId, Revision},
-};
-use node::{Error, leadership::leader_ticker};
-use storage::off_thread;
-use store::{
+use orrery_proto::care::{DigestRequest, KindDigest, Mark, Mismatch, admin_peer_request::Query};
+use orrery_requests::{Error, leadership::leader_ticker};
+use orrery_storage::off_thread;
+use orrery_tables::{
     membership::{Members, Role},
     mvcc::{Head, View},
 };
+use orrery_types::{MemberId, Revision};
 
 /// Timeouts for a member to catch up with the leader, and then to compute each kind of digest.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,7 +81,7 @@ impl Integrity {
     /// Returns a request for a full digest at the current revision, and the compact revision.
     fn digest_request(&self) -> Option<(DigestRequest, i64)> {
         let snapshot = self.ctx.storage.snapshot();
-        let mark = backup::mark(&snapshot).ok()??;
+        let mark = orrery_backup::mark(&snapshot).ok()??;
         let compact_rev = Head::read(&snapshot).ok()?.compact_rev.map_or(0, Revision::get);
         let req = DigestRequest { index: mark.index, revision: mark.revision, after: None };
         Some((req, compact_rev))
@@ -185,8 +183,8 @@ fn diff_prefixes<'a>(one: &'a Digest, other: &'a Digest) -> impl Iterator<Item =
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::Member;
-    use store::membership::MemberRow;
+    use orrery_proto::etcdserverpb::Member;
+    use orrery_tables::membership::MemberRow;
 
     /// In `spec`, a digit is a voter's digest of `b/`, a letter is a learner's, and `?` is an
     /// unresponsive voter.

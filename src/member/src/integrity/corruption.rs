@@ -10,16 +10,14 @@ use std::{sync::Arc, time::Duration};
 use tracing::{error, info, warn};
 
 use self::verdict::{Hash, Verdict};
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
-        peer::{HashKv, HashKvReply, hash_kv_reply::Failure},
-    },
-    sync::watch,
-    types::{Identity, MemberId, Revision},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
+    peer::{HashKv, HashKvReply, hash_kv_reply::Failure},
 };
-use node::{
+use orrery_raft::{Peers, Raft};
+use orrery_requests::{
     Error,
     compaction::hashes::Hashes,
     leadership::leader_ticker,
@@ -27,12 +25,12 @@ use node::{
     proposal::Proposer,
     read::{Freshness, Reader},
 };
-use raft::{Peers, Raft};
-use store::{
+use orrery_tables::{
     alarm::{Alarm, Alarms, Kind},
     membership::{Members, Role},
     mvcc,
 };
+use orrery_types::{Identity, MemberId, Revision};
 
 /// Schedule of the corruption checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,14 +8,11 @@ use tracing::{error, info, warn};
 
 use super::Integrity;
 use crate::{ExitReason, admin_rpc::RPC_TIMEOUT};
-use base::{
-    kubernetes,
-    proto::care::{LeaveRequest, Mismatch, admin_peer_request::Query},
-    telemetry::METRICS,
-    types::MemberId,
-};
-use node::leadership::transfer_leader;
-use storage::off_thread;
+use orrery_proto::care::{LeaveRequest, Mismatch, admin_peer_request::Query};
+use orrery_requests::leadership::transfer_leader;
+use orrery_storage::off_thread;
+use orrery_telemetry::METRICS;
+use orrery_types::MemberId;
 
 /// Interval between cheap checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,7 +69,7 @@ impl Integrity {
         let mut due = Instant::now() + first_scrub_delay(interval);
         while !interval.is_zero() && !ctx.raft.is_stopped() {
             ctx.raft.ticks().sleep(POLL_INTERVAL).await;
-            if !storage::take_corruption_flag() && Instant::now() < due {
+            if !orrery_storage::take_corruption_flag() && Instant::now() < due {
                 continue;
             }
             let (log, storage) = (ctx.raft.log(), ctx.storage.clone());
@@ -100,7 +97,7 @@ impl Integrity {
         }
         let display = |prefix: &bytes::Bytes| match prefix.is_empty() {
             true => "other keys".to_owned(),
-            false => kubernetes::key(prefix),
+            false => orrery_values::key(prefix),
         };
         let prefixes = mismatch.prefixes.iter().map(display).collect::<Vec<_>>().join(", ");
         let (others, revision) = match mismatch.is_outvoted {

@@ -8,15 +8,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 
-use base::{
-    network::PeerUrl,
-    proto::peer::{AddressesReply, AddressesRequest, MemberAddresses},
-    sync::watch,
-    types::MemberId,
-};
-use node::peer_rpc::request;
-use raft::Raft;
-use store::membership::Members;
+use orrery_concurrency::watch;
+use orrery_net::PeerUrl;
+use orrery_proto::peer::{AddressesReply, AddressesRequest, MemberAddresses};
+use orrery_raft::Raft;
+use orrery_requests::peer_rpc::request;
+use orrery_tables::membership::Members;
+use orrery_types::MemberId;
 
 /// Polling interval while any member is unreachable.
 const INTERVAL: Duration = Duration::from_secs(1);

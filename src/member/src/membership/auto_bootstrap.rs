@@ -34,15 +34,13 @@ use tokio::time::sleep;
 pub use self::rules::NewCluster;
 use self::rules::{Answer, Decision};
 use super::join::{NOT_WANTED, send_join};
-use base::{
-    data_dir::Removal,
-    network::{Listener, Network, PeerUrl, Tls},
-    proto::{care::JoinRequest, etcdserverpb::Member},
-    sync::watch,
-    types::{ClusterId, Identity, MemberId},
-};
-pub use raft::transport::DataSource;
-use raft::transport::{Offer, PeerState, fetch_state, serve_state};
+use orrery_concurrency::watch;
+use orrery_data_dir::Removal;
+use orrery_net::{Listener, Network, PeerUrl, Tls};
+use orrery_proto::{care::JoinRequest, etcdserverpb::Member};
+pub use orrery_raft::transport::DataSource;
+use orrery_raft::transport::{Offer, PeerState, fetch_state, serve_state};
+use orrery_types::{ClusterId, Identity, MemberId};
 
 /// Interval between rounds, and between join requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -17,21 +17,19 @@ use crate::{
     admin_rpc::{AdminContext, RPC_TIMEOUT},
     integrity::Integrity,
 };
-use base::{
-    network::{Network, PeerUrl, Tls},
-    proto::{
-        care::{
-            JoinReply, JoinRequest, MemberCare, admin_peer_request::Query, history_identity::Origin,
-        },
-        command::{MemberAdd, command::Operation},
-        etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest},
+use orrery_net::{Network, PeerUrl, Tls};
+use orrery_proto::{
+    care::{
+        JoinReply, JoinRequest, MemberCare, admin_peer_request::Query, history_identity::Origin,
     },
-    telemetry::METRICS,
-    types::{ClusterId, Identity, MemberId},
+    command::{MemberAdd, command::Operation},
+    etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest},
 };
-use node::{Error, Freshness, leadership::leader_ticker};
-use raft::transport::post_join;
-use store::membership::{Members, Role, history};
+use orrery_raft::transport::post_join;
+use orrery_requests::{Error, Freshness, leadership::leader_ticker};
+use orrery_tables::membership::{Members, Role, history};
+use orrery_telemetry::METRICS;
+use orrery_types::{ClusterId, Identity, MemberId};
 
 /// Interval between join requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -15,18 +15,16 @@ use crate::{
     ExitReason, Options,
     membership::{Membership, provisional},
 };
-use base::{
-    network::PeerUrl,
-    proto::peer::{Announce, AnnounceReply},
-    sync::watch,
-    types::MemberId,
-};
-use node::{
+use orrery_concurrency::watch;
+use orrery_net::PeerUrl;
+use orrery_proto::peer::{Announce, AnnounceReply};
+use orrery_raft::{PeerError, Raft};
+use orrery_requests::{
     Error,
     peer_rpc::{request, versions::PeerVersions},
 };
-use raft::{PeerError, Raft};
-use store::membership::Members;
+use orrery_tables::membership::Members;
+use orrery_types::MemberId;
 
 /// Interval between checks for new peer connections.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -6,18 +6,16 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tracing::{debug, warn};
 
 use crate::{ExitReason, Node, Options};
-use base::{
-    proto::{
-        command::{Bootstrap, MemberPublish, command::Operation},
-        etcdserverpb::Member,
-    },
-    sync::watch,
-    types::MemberId,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    command::{Bootstrap, MemberPublish, command::Operation},
+    etcdserverpb::Member,
 };
-use node::Error;
-use raft::{Peers, Raft};
-use state_machine::Rejection;
-use store::membership::{self, Labels, Members};
+use orrery_raft::{Peers, Raft};
+use orrery_requests::Error;
+use orrery_state_machine::Rejection;
+use orrery_tables::membership::{self, Labels, Members};
+use orrery_types::MemberId;
 
 /// The attributes that a member publishes to the cluster.
 pub(crate) struct MemberAttributes {

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tracing::{info, warn};
 
-use base::{sync::watch, types::MemberId};
-use node::leadership::{leader_ticker, transfer_leader};
-use raft::Raft;
-use store::membership::{Members, Role};
+use orrery_concurrency::watch;
+use orrery_raft::Raft;
+use orrery_requests::leadership::{leader_ticker, transfer_leader};
+use orrery_tables::membership::{Members, Role};
+use orrery_types::MemberId;
 
 /// Interval between comparisons of the Raft configuration with the membership list.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
@@ -99,8 +100,8 @@ pub(crate) async fn run(raft: Raft, members: watch::Receiver<Arc<Members>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::Member;
-    use store::membership::{Labels, MemberRow};
+    use orrery_proto::etcdserverpb::Member;
+    use orrery_tables::membership::{Labels, MemberRow};
 
     /// `listed` holds IDs, with suffix `l` for learners and `w` for witnesses. `raft` is `voters |
     /// learners | ready learners`, with prefix `joint` for a joint configuration.

@@ -3,8 +3,8 @@
 use indicatif::HumanBytes;
 
 use crate::cutover::CutoverResult;
-use base::proto::connect::{ClusterReport, Stage, Standby};
-use state_machine::REVISION_BUMP;
+use orrery_proto::connect::{ClusterReport, Stage, Standby};
+use orrery_state_machine::REVISION_BUMP;
 
 /// `standby` is the prefix to migrate, empty for all keys, or `None` to only monitor.
 pub(super) fn connect(

@@ -7,8 +7,8 @@
 use tracing::info;
 
 use crate::{error::MigrationError, sync::SyncTask};
-use base::proto::etcdserverpb::ResponseHeader;
-use node::uncancelled;
+use orrery_proto::etcdserverpb::ResponseHeader;
+use orrery_requests::uncancelled;
 
 impl SyncTask {
     /// Triggers an election if needed to reach the term in the source's `header`.

@@ -9,15 +9,13 @@ use std::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use base::{
-    proto::{
-        connect::{ClusterReport, HotKey, KindOfKeys},
-        etcdserverpb::RangeRequest,
-        mvccpb::KeyValue,
-    },
-    types::{KINDS_MAX, kind_of},
+use orrery_proto::{
+    connect::{ClusterReport, HotKey, KindOfKeys},
+    etcdserverpb::RangeRequest,
+    mvccpb::KeyValue,
 };
-use source_client::Link;
+use orrery_source_client::Link;
+use orrery_types::{KINDS_MAX, kind_of};
 
 /// Length of a counting window. Reports cover 1 to 2 windows.
 const WINDOW: Duration = Duration::from_secs(300);
@@ -110,8 +108,10 @@ impl Counts {
 
 /// Counts the keys of each kind with one range request per kind. Each returns the first key after
 /// the previous kind and the number of keys from there on.
-pub(crate) async fn count_keys(link: &Link) -> Result<BTreeMap<Bytes, i64>, source_client::Error> {
-    let all = source_client::watch_all(0);
+pub(crate) async fn count_keys(
+    link: &Link,
+) -> Result<BTreeMap<Bytes, i64>, orrery_source_client::Error> {
+    let all = orrery_source_client::watch_all(0);
     let (key, range_end) = (all.key, all.range_end);
     let mut next = RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
     let (mut counts, mut last) = (BTreeMap::<Bytes, i64>::new(), None);

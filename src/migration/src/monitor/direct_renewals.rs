@@ -8,12 +8,10 @@ use tokio::time::{Instant, sleep};
 
 use super::late_writes::{LISTED_KEYS_MAX, format_keys};
 use crate::{error::MigrationError, sync::SyncTask};
-use base::{
-    proto::{etcdserverpb::LeaseTimeToLiveResponse, peer::Forwarded},
-    types::LeaseId,
-};
-use node::Freshness;
-use source_client::Link;
+use orrery_proto::{etcdserverpb::LeaseTimeToLiveResponse, peer::Forwarded};
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_types::LeaseId;
 
 /// Smaller increases may be due to clock drift.
 const MARGIN: Duration = Duration::from_millis(250);
@@ -163,7 +161,7 @@ impl SyncTask {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::ResponseHeader;
+    use orrery_proto::etcdserverpb::ResponseHeader;
 
     #[tokio::test(start_paused = true)]
     async fn distrusts_samples_during_and_after_gap() {

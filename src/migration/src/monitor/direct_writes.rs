@@ -13,17 +13,15 @@ use crate::{
     error::MigrationError,
     sync::{SyncTask, follow::POLL_HISTORY},
 };
-use base::{
-    proto::{mvccpb::KeyValue, peer::Forwarded},
-    types::{KeyRange, MemberId, Revision},
-};
-use node::{Freshness, peer_rpc::request};
-use state_machine::View;
-use storage::off_thread;
-use store::{
+use orrery_proto::{mvccpb::KeyValue, peer::Forwarded};
+use orrery_requests::{Freshness, peer_rpc::request};
+use orrery_state_machine::View;
+use orrery_storage::off_thread;
+use orrery_tables::{
     membership::Role,
     mvcc::{self, Change},
 };
+use orrery_types::{KeyRange, MemberId, Revision};
 
 /// Bytes of history per read.
 const READ_BYTES: usize = 4 << 20;

@@ -11,14 +11,12 @@ use crate::{
     error::MigrationError,
     sync::{SyncTask, compare::Verdict},
 };
-use base::{
-    proto::{etcdserverpb::WatchCreateRequest, mvccpb::KeyValue},
-    types::Revision,
-};
-use node::Freshness;
-use source_client::Link;
-use storage::off_thread;
-use store::mvcc;
+use orrery_proto::{etcdserverpb::WatchCreateRequest, mvccpb::KeyValue};
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_storage::off_thread;
+use orrery_tables::mvcc;
+use orrery_types::Revision;
 
 /// Maximum number of keys listed in a message.
 pub(crate) const LISTED_KEYS_MAX: usize = 20;
@@ -92,7 +90,8 @@ impl SyncTask {
         last: i64,
     ) -> Result<BTreeSet<Bytes>, MigrationError> {
         let leases: HashSet<i64> = link.leases().await?.into_iter().chain([0]).collect();
-        let watch = WatchCreateRequest { prev_kv: true, ..source_client::watch_all(common + 1) };
+        let watch =
+            WatchCreateRequest { prev_kv: true, ..orrery_source_client::watch_all(common + 1) };
         let (mut events, mut keys, mut is_done) =
             (link.watch(watch).await?, BTreeSet::new(), common >= last);
         while !is_done && keys.len() <= LISTED_KEYS_MAX {

@@ -3,8 +3,9 @@
 use indicatif::HumanBytes;
 
 use crate::sync::follow::COPIES_MAX;
-use base::{proto::connect::ClusterReport, types::Version};
-use store::migration::Rejection;
+use orrery_proto::connect::ClusterReport;
+use orrery_tables::migration::Rejection;
+use orrery_types::Version;
 
 /// Range of etcd versions whose file format and API are supported.
 const OLDEST: &str = "3.4";

@@ -4,16 +4,14 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 
-use base::proto::EtcdError;
-use base::{
-    proto::{
-        connect::{CertificateEnd, ClusterReport, Connection, Connectivity, SourceMember},
-        etcdserverpb::{HashKvRequest, Member, MemberListRequest, StatusRequest, StatusResponse},
-    },
-    tls::x509,
-    types::Version,
+use orrery_proto::{
+    EtcdError,
+    connect::{CertificateEnd, ClusterReport, Connection, Connectivity, SourceMember},
+    etcdserverpb::{HashKvRequest, Member, MemberListRequest, StatusRequest, StatusResponse},
 };
-use source_client::{Error, SourceClient};
+use orrery_source_client::{Error, SourceClient};
+use orrery_tls::x509;
+use orrery_types::Version;
 
 /// Timeout for each endpoint's status, so that a dead endpoint does not stall the probe.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);

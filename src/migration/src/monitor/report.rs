@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use super::preflight::{self, LocalState};
 use crate::{admin::steps, error::MigrationError, supervisor::MigrationSupervisor, sync::SyncTask};
-use base::proto::connect::{ClusterReport, Stage, Standby, StandbyReport};
-use node::Freshness;
-use state_machine::{COMPACTION_KEY, View};
-use storage::free_bytes;
-use store::migration::Rejection;
+use orrery_proto::connect::{ClusterReport, Stage, Standby, StandbyReport};
+use orrery_requests::Freshness;
+use orrery_state_machine::{COMPACTION_KEY, View};
+use orrery_storage::free_bytes;
+use orrery_tables::migration::Rejection;
 
 /// Time for which a direct lease renewal on the source is reported after cutover.
 const RENEWAL_WINDOW: Duration = Duration::from_secs(600);
@@ -79,9 +79,8 @@ impl MigrationSupervisor {
                 self.sync_task(&report.name).map_or(0, |task| task.progress.borrow().copy.attempts);
         } else {
             local.conflict = match standby.stage() {
-                Stage::Watched => {
-                    state_machine::has_data(view.keys().snapshot())?.then_some(Rejection::NotEmpty)
-                }
+                Stage::Watched => orrery_state_machine::has_data(view.keys().snapshot())?
+                    .then_some(Rejection::NotEmpty),
                 _ => Some(Rejection::OtherSource(standby.name.clone())),
             };
             local.free_bytes = self.deps.dir.as_deref().and_then(|dir| free_bytes(dir).ok());

@@ -13,11 +13,11 @@ use crate::{
     monitor::late_writes::{LISTED_KEYS_MAX, format_keys},
     sync::{SyncTask, pace},
 };
-use base::proto::etcdserverpb::RangeRequest;
-use node::Freshness;
-use source_client::Link;
-use storage::off_thread;
-use store::{migration::prefix::bounds, mvcc};
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_storage::off_thread;
+use orrery_tables::{migration::prefix::bounds, mvcc};
 
 /// Minimum interval between scans.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -17,18 +17,18 @@ use crate::{
     reverse_sync::mod_revision_is,
     sync::{SyncTask, leases},
 };
-use base::proto::{
+use orrery_proto::{
     connect::Stage,
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
         compare::CompareResult, request_op::Request,
     },
 };
-use node::Freshness;
-use source_client::Link;
-use state_machine::View;
-use storage::off_thread;
-use store::{migration::Rejection, mvcc};
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_state_machine::View;
+use orrery_storage::off_thread;
+use orrery_tables::{migration::Rejection, mvcc};
 
 /// Each put of this key advances the source by one revision. Its mod revision is also a fencing
 /// token that every rollback write compares, so an abandoned attempt has no effect once another has

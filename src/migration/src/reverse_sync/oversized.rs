@@ -7,21 +7,18 @@ use bytes::Bytes;
 
 use super::{diverged_at, txns};
 use crate::{error::MigrationError, reverse_sync::ReverseSync};
-use base::{
-    proto::{
-        etcdserverpb::{
-            LeaseRevokeRequest, LeaseTimeToLiveRequest, ResponseHeader, TxnRequest,
-            request_op::Request,
-        },
-        mvccpb::KeyValue,
+use orrery_proto::{
+    etcdserverpb::{
+        LeaseRevokeRequest, LeaseTimeToLiveRequest, ResponseHeader, TxnRequest, request_op::Request,
     },
-    types::{KeyRange, Revision},
+    mvccpb::KeyValue,
 };
-use node::Freshness;
-use source_client::Link;
-use state_machine::View;
-use storage::off_thread;
-use store::mvcc;
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_state_machine::View;
+use orrery_storage::off_thread;
+use orrery_tables::mvcc;
+use orrery_types::{KeyRange, Revision};
 
 /// The smallest requests that can create a revision.
 struct Requests {
@@ -75,7 +72,10 @@ impl Requests {
         Ok(Requests { operations, revoked })
     }
 
-    async fn send(self, link: &Link) -> Result<Option<ResponseHeader>, source_client::Error> {
+    async fn send(
+        self,
+        link: &Link,
+    ) -> Result<Option<ResponseHeader>, orrery_source_client::Error> {
         if let Some((id, keys)) = self.revoked {
             let mut attached = link.call(LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
             // A revoke deletes keys in sorted order.

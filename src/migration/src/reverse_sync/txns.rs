@@ -17,21 +17,18 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::batch_size::Pacer;
-use base::{
-    proto::{
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-            TxnResponse,
-            compare::{CompareTarget, TargetUnion},
-            request_op::Request,
-            response_op::Response,
-        },
-        mvccpb::KeyValue,
+use orrery_proto::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+        response_op::Response,
     },
-    types::{KeyRange, LeaseId, Revision},
+    mvccpb::KeyValue,
 };
-use state_machine::View;
-use store::mvcc::{self, Change};
+use orrery_state_machine::View;
+use orrery_tables::mvcc::{self, Change};
+use orrery_types::{KeyRange, LeaseId, Revision};
 
 /// Maximum size of a chain, unless a single revision is larger.
 const CHAIN_BYTES: usize = 64 << 10;

@@ -6,17 +6,15 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
-use base::{
-    proto::{connect::Stage, etcdserverpb::LeaseTimeToLiveRequest},
-    types::LeaseId,
-};
-use node::{Error, Freshness, TimeToLive};
-use source_client::Link;
-use state_machine::View;
-use store::migration::Rejection as StandbyError;
+use orrery_proto::{connect::Stage, etcdserverpb::LeaseTimeToLiveRequest};
+use orrery_requests::{Error, Freshness, TimeToLive};
+use orrery_source_client::Link;
+use orrery_state_machine::View;
+use orrery_tables::migration::Rejection as StandbyError;
+use orrery_types::LeaseId;
 
 impl RequestRouter {
-    /// Routed version of [`Leases::keep_alive`](node::Leases::keep_alive).
+    /// Routed version of [`Leases::keep_alive`](orrery_requests::Leases::keep_alive).
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         let remote = |link: Link, read_only| async move {
             if read_only {
@@ -30,7 +28,7 @@ impl RequestRouter {
         self.dispatch(|| self.deps().leases.keep_alive(id), remote, Option::or).await
     }
 
-    /// Routed version of [`Leases::time_to_live`](node::Leases::time_to_live).
+    /// Routed version of [`Leases::time_to_live`](orrery_requests::Leases::time_to_live).
     pub fn time_to_live(&self, id: LeaseId) -> BoxFuture<'_, Result<Option<TimeToLive>, Error>> {
         let remote = move |link: Link, _| async move {
             let resp = link.call(LeaseTimeToLiveRequest { id: id.get(), keys: false }).await?;
@@ -41,7 +39,7 @@ impl RequestRouter {
         Box::pin(self.dispatch(move || self.deps().leases.time_to_live(id), remote, Option::or))
     }
 
-    /// Routed version of [`Leases::list`](node::Leases::list).
+    /// Routed version of [`Leases::list`](orrery_requests::Leases::list).
     pub fn leases(&self) -> BoxFuture<'_, Result<(View, Vec<LeaseId>), Error>> {
         let remote = move |link: Link, _| async move {
             link.head().await?;
@@ -86,7 +84,8 @@ impl RequestRouter {
                     };
                 match remote(link, read_only).await {
                     Err(Error::Source(
-                        source_client::Error::Unsent(_) | source_client::Error::NoResponse(_),
+                        orrery_source_client::Error::Unsent(_)
+                        | orrery_source_client::Error::NoResponse(_),
                     )) if Instant::now() < deadline => {}
                     resp => {
                         let view = self.deps().reader.view(Freshness::Linearizable).await?;

@@ -5,8 +5,8 @@
 //! checks itself for each request, because its flags and the users can change at any time.
 
 use super::RequestRouter;
-use base::proto::connect::{ClusterReport, Source, Stage};
-use node::Error;
+use orrery_proto::connect::{ClusterReport, Source, Stage};
+use orrery_requests::Error;
 
 const REMEDY: &str = "serve clients only over https, with --client-cert-auth and --trusted-ca-file";
 

@@ -7,9 +7,10 @@ use tokio::{
 };
 
 use super::{RETRY, RequestRouter, check_follows, lock, rejected};
-use base::{proto::connect::Stage, types::Revision};
-use node::{Error, Freshness, ReadView, StalenessBound, read::coalesce};
-use store::migration::Rejection as StandbyError;
+use orrery_proto::connect::Stage;
+use orrery_requests::{Error, Freshness, ReadView, StalenessBound, read::coalesce};
+use orrery_tables::migration::Rejection as StandbyError;
+use orrery_types::Revision;
 
 /// Maximum reads queued for the next batch. Further reads block.
 pub(super) const QUEUE_MAX: usize = 4096;

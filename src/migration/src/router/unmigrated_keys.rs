@@ -11,20 +11,18 @@ use tokio::time::{Instant, sleep};
 
 use super::{RETRY, RequestRouter, Route, check_follows, lock, rejected, writes};
 use crate::sync::leases;
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{
-            DeleteRangeRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, TxnRequest,
-            request_op::Request,
-        },
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{
+        DeleteRangeRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, TxnRequest,
+        request_op::Request,
     },
-    types::{LeaseId, Revision},
 };
-use node::{Caller, Error, Freshness};
-use source_client::{Link, ResponseStream, UnaryRpc};
-use state_machine::{COMPACTION_KEY, Rejection, Reply};
-use store::migration::{KeyedRequest, Rejection as StandbyError, Side};
+use orrery_requests::{Caller, Error, Freshness};
+use orrery_source_client::{Link, ResponseStream, UnaryRpc};
+use orrery_state_machine::{COMPACTION_KEY, Rejection, Reply};
+use orrery_tables::migration::{KeyedRequest, Rejection as StandbyError, Side};
+use orrery_types::{LeaseId, Revision};
 
 /// Timeout for a read on the source; long enough for a large list.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,8 +62,10 @@ impl RequestRouter {
         let deadline = self.deadline();
         loop {
             match self.link(deadline).await?.call_timeout(read.clone(), READ_TIMEOUT).await {
-                Err(source_client::Error::Unsent(_) | source_client::Error::NoResponse(_))
-                    if Instant::now() < deadline => {}
+                Err(
+                    orrery_source_client::Error::Unsent(_)
+                    | orrery_source_client::Error::NoResponse(_),
+                ) if Instant::now() < deadline => {}
                 resp => return Ok(resp?),
             }
             sleep(RETRY).await;
@@ -113,7 +113,7 @@ impl RequestRouter {
                 // Not cancellable: the lease must be revoked on both sides or on neither.
                 let (this, caller, revoke) = (self.clone(), caller.clone(), *revoke);
                 let both = async move { this.revoke(&caller, revoke).await };
-                return node::uncancelled(both).await;
+                return orrery_requests::uncancelled(both).await;
             }
             _ => return Err(rejected(StandbyError::AuthChange)),
         }
@@ -135,7 +135,7 @@ impl RequestRouter {
         loop {
             let link = self.link(deadline).await?;
             match writes::send(&link, operation.clone()).await {
-                Err(Error::Source(source_client::Error::Unsent(_)))
+                Err(Error::Source(orrery_source_client::Error::Unsent(_)))
                     if Instant::now() < deadline =>
                 {
                     sleep(RETRY).await;

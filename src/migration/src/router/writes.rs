@@ -7,19 +7,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
 use crate::monitor::direct_writes::is_revocation;
-use base::{
-    proto::{
-        command::command,
-        connect::{Mirror, MirroredLease, MirroredLeases, Stage, mirror::Change},
-        etcdserverpb::{CompactionRequest, ResponseHeader, TxnResponse, response_op::Response},
-    },
-    types::Revision,
+use orrery_proto::{
+    command::command,
+    connect::{Mirror, MirroredLease, MirroredLeases, Stage, mirror::Change},
+    etcdserverpb::{CompactionRequest, ResponseHeader, TxnResponse, response_op::Response},
 };
-use node::{Caller, Error, Freshness, Operation, redirect, uncancelled};
-use source_client::Link;
-use state_machine::{Compaction, Rejection, Reply};
-use storage::off_thread;
-use store::migration::Rejection as StandbyError;
+use orrery_requests::{Caller, Error, Freshness, Operation, redirect, uncancelled};
+use orrery_source_client::Link;
+use orrery_state_machine::{Compaction, Rejection, Reply};
+use orrery_storage::off_thread;
+use orrery_tables::migration::Rejection as StandbyError;
+use orrery_types::Revision;
 
 /// Time that a compaction waits for the source to receive the revisions it removes.
 const COMPACTION_WAIT: Duration = Duration::from_secs(2);
@@ -34,7 +32,7 @@ pub(super) struct SourceReply {
 }
 
 impl RequestRouter {
-    /// Like [`Proposer::propose`](node::Proposer::propose), on whichever side accepts
+    /// Like [`Proposer::propose`](orrery_requests::Proposer::propose), on whichever side accepts
     /// writes.
     pub async fn propose<O: Operation>(
         &self,
@@ -51,7 +49,7 @@ impl RequestRouter {
     /// Compacts the local history only, without forwarding to the source.
     ///
     /// # Errors
-    /// Same as [`Proposer::propose`](node::Proposer::propose).
+    /// Same as [`Proposer::propose`](orrery_requests::Proposer::propose).
     pub async fn compact_local(&self, compaction: CompactionRequest) -> Result<Revision, Error> {
         if self.stage() == Stage::Moved && !self.has_prefix() {
             self.wait_for_sync(&compaction).await;
@@ -104,7 +102,7 @@ impl RequestRouter {
             };
             match result {
                 Err(Error::Rejected(Rejection::Connection(StandbyError::Standby))) => {}
-                Err(Error::Source(source_client::Error::Unsent(_))) => sleep(RETRY).await,
+                Err(Error::Source(orrery_source_client::Error::Unsent(_))) => sleep(RETRY).await,
                 result => return result,
             }
             if Instant::now() >= deadline {

@@ -12,18 +12,16 @@ use tokio::time::Instant;
 
 use super::{Result, SyncTask, pace};
 use crate::{error::MigrationError, monitor::probe::unix_secs};
-use base::{
-    proto::{
-        connect::{SourceState, mirror::Change},
-        etcdserverpb::{HashKvRequest, HashKvResponse, RangeRequest},
-        mvccpb::KeyValue,
-    },
-    types::{KeyRange, Revision},
+use orrery_proto::{
+    connect::{SourceState, mirror::Change},
+    etcdserverpb::{HashKvRequest, HashKvResponse, RangeRequest},
+    mvccpb::KeyValue,
 };
-use node::Freshness;
-use source_client::Link;
-use storage::off_thread;
-use store::mvcc;
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_storage::off_thread;
+use orrery_tables::mvcc;
+use orrery_types::{KeyRange, Revision};
 
 /// Minimum interval between comparisons.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -8,14 +8,12 @@ use tracing::info;
 
 use super::{Result, SyncTask, users::users_of};
 use crate::error::MigrationError;
-use base::{
-    proto::connect::{CopyEnd, CopyPart, mirror::Change},
-    types::Revision,
-};
-use etcd_format::SourceSnapshot;
-use node::Freshness;
-use source_client::Link;
-use storage::off_thread;
+use orrery_etcd_format::SourceSnapshot;
+use orrery_proto::connect::{CopyEnd, CopyPart, mirror::Change};
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_storage::off_thread;
+use orrery_types::Revision;
 
 /// Number of 1 MiB parts per proposal batch, and also the read-ahead depth.
 const BATCH_PARTS: usize = 8;
@@ -44,7 +42,7 @@ impl Copier<'_> {
         let reader = tokio::task::spawn_blocking(move || {
             let local = (view.keys().snapshot(), complete);
             let mut send = |part| tx.blocking_send(part).is_ok();
-            base::panics::inherit(true, || file.send_parts(local, attempt, &mut send))
+            orrery_concurrency::panics::inherit(true, || file.send_parts(local, attempt, &mut send))
         });
         let parts = self.propose_parts(parts).await?;
         let revision = reader.await.map_err(io::Error::other)??;

@@ -14,15 +14,13 @@ use tokio::time::{Instant, sleep};
 use super::copy::Copier;
 use super::{Result, SyncTask, leases, pace};
 use crate::error::MigrationError;
-use base::{
-    proto::{
-        connect::{MirroredLease, MirroredRevision, Stage, mirror::Change},
-        etcdserverpb::WatchResponse,
-    },
-    types::{LeaseId, Revision},
+use orrery_proto::{
+    connect::{MirroredLease, MirroredRevision, Stage, mirror::Change},
+    etcdserverpb::WatchResponse,
 };
-use node::Freshness;
-use source_client::{Link, SourceWatch};
+use orrery_requests::Freshness;
+use orrery_source_client::{Link, SourceWatch};
+use orrery_types::{LeaseId, Revision};
 
 /// Interval between polls of the source.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,7 +103,7 @@ impl Follower<'_> {
 
     async fn tail(&self, link: &Link) -> Result<Infallible> {
         let mut last = self.task.head();
-        let mut events = link.watch(source_client::watch_all(last + 1)).await?;
+        let mut events = link.watch(orrery_source_client::watch_all(last + 1)).await?;
         let mut revisions = RevisionAssembler::default();
         loop {
             revisions.read(&mut events).await?;
@@ -277,7 +275,7 @@ fn fits_command(revision: &MirroredRevision) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::{
+    use orrery_proto::{
         SharedEvent,
         mvccpb::{Event, KeyValue},
     };

@@ -10,14 +10,14 @@ use tokio::time::{sleep, timeout};
 
 use super::{Result, SyncTask, compare::Verdict};
 use crate::{cutover::CATCH_UP_MAX, error::MigrationError};
-use base::proto::{
+use orrery_etcd_format::{Overlap, SourceSnapshot};
+use orrery_proto::{
     connect::{Stage, Standby},
     etcdserverpb::ResponseHeader,
 };
-use etcd_format::{Overlap, SourceSnapshot};
-use node::Freshness;
-use source_client::Link;
-use storage::off_thread;
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_storage::off_thread;
 
 /// Time that writes and renewals wait for a full comparison when the latest revisions match and
 /// nothing else is suspect. On timeout, the comparison is repeated in the background.

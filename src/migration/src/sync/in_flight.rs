@@ -13,10 +13,10 @@ use tracing::info;
 
 use super::{Result, SyncTask, compare::first_changes};
 use crate::reverse_sync::{CHAIN_MAX, ROUND_MAX, to_i64};
-use base::proto::etcdserverpb::CompactionRequest;
-use node::Freshness;
-use source_client::Link;
-use storage::off_thread;
+use orrery_proto::etcdserverpb::CompactionRequest;
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_storage::off_thread;
 
 /// Maximum number of key creations tracked. The oldest are dropped first.
 const TRACKED_MAX: usize = 1024;

@@ -16,18 +16,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Result, SyncTask};
 use crate::error::MigrationError;
-use base::proto::EtcdError;
-use base::{
-    proto::{
-        connect::{MirroredLease, MirroredLeases, mirror::Change},
-        etcdserverpb::{
-            LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-        },
+use orrery_proto::{
+    EtcdError,
+    connect::{MirroredLease, MirroredLeases, mirror::Change},
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     },
-    types::LeaseId,
 };
-use node::Freshness;
-use source_client::Link;
+use orrery_requests::Freshness;
+use orrery_source_client::Link;
+use orrery_types::LeaseId;
 
 /// Maximum concurrent per-lease RPCs.
 const CONCURRENCY: usize = 64;
@@ -51,7 +49,7 @@ pub(crate) const EXPIRED_TTL_SECS: i64 = 60;
 pub(crate) fn fetch_ttls<'a>(
     link: &'a Link,
     ids: BoxStream<'a, i64>,
-) -> BoxStream<'a, Result<LeaseTimeToLiveResponse, source_client::Error>> {
+) -> BoxStream<'a, Result<LeaseTimeToLiveResponse, orrery_source_client::Error>> {
     let query = move |id| async move {
         let resp = link.call(LeaseTimeToLiveRequest { id, keys: false }).await?;
         Ok(LeaseTimeToLiveResponse { id, ..resp })
@@ -63,7 +61,7 @@ pub(crate) fn fetch_ttls<'a>(
 pub(crate) async fn grant(
     link: &Link,
     leases: Vec<(i64, i64)>,
-) -> Result<(), source_client::Error> {
+) -> Result<(), orrery_source_client::Error> {
     let grant = |(id, ttl)| async move {
         match link.call(LeaseGrantRequest { id, ttl }).await {
             Err(error) if !error.is(EtcdError::LeaseExists) => Err(error),
@@ -106,7 +104,7 @@ impl SyncTask {
         &self,
         link: &Link,
         ids: BoxStream<'_, i64>,
-    ) -> Result<Vec<(LeaseTimeToLiveResponse, bool)>, source_client::Error> {
+    ) -> Result<Vec<(LeaseTimeToLiveResponse, bool)>, orrery_source_client::Error> {
         let query = |id| async move {
             let sent = Instant::now();
             let resp = link.call(LeaseTimeToLiveRequest { id, keys: false }).await?;
@@ -272,7 +270,7 @@ impl SyncTask {
 }
 
 /// Revokes a lease on the source unless it has keys. Returns whether the lease is gone.
-async fn revoke_if_unused(link: &Link, id: i64) -> Result<bool, source_client::Error> {
+async fn revoke_if_unused(link: &Link, id: i64) -> Result<bool, orrery_source_client::Error> {
     if !link.call(LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
         return Ok(false);
     }

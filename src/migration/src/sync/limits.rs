@@ -11,10 +11,10 @@ use crate::{
     error::MigrationError,
     monitor::late_writes::{LISTED_KEYS_MAX, format_keys},
 };
-use base::proto::{connect::MirroredRevision, etcdserverpb::RangeRequest, mvccpb::KeyValue};
-use node::Freshness;
-use storage::off_thread;
-use store::mvcc;
+use orrery_proto::{connect::MirroredRevision, etcdserverpb::RangeRequest, mvccpb::KeyValue};
+use orrery_requests::Freshness;
+use orrery_storage::off_thread;
+use orrery_tables::mvcc;
 
 /// Time that a cutover waits for the scan of all values.
 const SCAN_WAIT: Duration = Duration::from_secs(120);

@@ -9,16 +9,16 @@ use tracing::info;
 
 use super::{Result, SyncTask};
 use crate::error::MigrationError;
-use base::proto::{
+use orrery_proto::{
     authpb::User,
     command::command::Operation,
     connect::{ConnectionSet, Source},
     etcdserverpb::{AuthUserDeleteRequest, AuthUserGetRequest, AuthUserListRequest},
 };
-use node::Freshness;
-use source_client::{Link, MIGRATION_USER};
-use storage::off_thread;
-use store::auth::ROOT;
+use orrery_requests::Freshness;
+use orrery_source_client::{Link, MIGRATION_USER};
+use orrery_storage::off_thread;
+use orrery_tables::auth::ROOT;
 
 /// bcrypt's minimum. A password of 128 random bits needs no stretching.
 const BCRYPT_COST: u32 = 4;

@@ -5,11 +5,11 @@ use std::{convert::Infallible, time::Duration};
 use tokio::time::{Instant, sleep};
 
 use super::{Result, SyncTask};
-use base::proto::{
+use orrery_proto::{
     connect::{SourcePosition, SourceRecords, SourceState, mirror::Change},
     etcdserverpb::StatusRequest,
 };
-use source_client::Link;
+use orrery_source_client::Link;
 
 /// Interval at which the source's Raft position is recorded.
 const INTERVAL: Duration = Duration::from_secs(10);

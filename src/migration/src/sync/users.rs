@@ -5,7 +5,8 @@ use bytes::Bytes;
 
 use super::{Result, SyncTask};
 use crate::error::MigrationError;
-use base::proto::{
+use orrery_etcd_format::SourceSnapshot;
+use orrery_proto::{
     authpb::{Role, User},
     connect::{MirroredUsers, PushedUsers, mirror::Change},
     etcdserverpb::{
@@ -16,11 +17,10 @@ use base::proto::{
         AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
     },
 };
-use etcd_format::SourceSnapshot;
-use node::Freshness;
-use source_client::{Link, MIGRATION_USER};
-use storage::off_thread;
-use store::auth::{self, ROOT};
+use orrery_requests::Freshness;
+use orrery_source_client::{Link, MIGRATION_USER};
+use orrery_storage::off_thread;
+use orrery_tables::auth::{self, ROOT};
 
 impl SyncTask {
     /// Returns whether the source's users match the local ones. Returns `None` for etcd 3.4, which
@@ -150,7 +150,7 @@ async fn same_permissions(
     link: &Link,
     users: Vec<User>,
     roles: Vec<Role>,
-) -> Result<bool, source_client::Error> {
+) -> Result<bool, orrery_source_client::Error> {
     let user_names: Vec<_> = users.iter().map(|user| text(&user.name)).collect();
     let role_names: Vec<_> = roles.iter().map(|role| text(&role.name)).collect();
     if link.call(AuthUserListRequest {}).await?.users != user_names
@@ -177,7 +177,7 @@ async fn push_all(
     link: &Link,
     users: Vec<User>,
     roles: Vec<Role>,
-) -> Result<(), source_client::Error> {
+) -> Result<(), orrery_source_client::Error> {
     let mut extra_roles = link.call(AuthRoleListRequest {}).await?.roles;
     for role in roles {
         let name = text(&role.name);
@@ -208,7 +208,7 @@ async fn push_permissions(
     link: &Link,
     name: String,
     role: Role,
-) -> Result<(), source_client::Error> {
+) -> Result<(), orrery_source_client::Error> {
     let remote = link.call(AuthRoleGetRequest { role: name.clone() }).await?.perm;
     for extra in remote.clone() {
         if !role.key_permission.contains(&extra) {
@@ -225,7 +225,11 @@ async fn push_permissions(
     Ok(())
 }
 
-async fn push_user(link: &Link, user: User, exists: bool) -> Result<(), source_client::Error> {
+async fn push_user(
+    link: &Link,
+    user: User,
+    exists: bool,
+) -> Result<(), orrery_source_client::Error> {
     let name = text(&user.name);
     if !exists {
         // UserAdd in etcd ignores a hash and would set an empty password, so use a random one.

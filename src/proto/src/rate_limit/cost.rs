@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use prost::encoding::message;
 
-use crate::proto::{
+use crate::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
         RangeResponse, TxnRequest, TxnResponse, compare::TargetUnion, request_op::Request,
@@ -19,7 +19,7 @@ use crate::proto::{
     },
     mvccpb::KeyValue,
 };
-use crate::types::KeyRange;
+use orrery_types::KeyRange;
 
 /// A cost in hundredths of an RU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -200,7 +200,7 @@ impl fmt::Display for Units {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::etcdserverpb::RequestOp;
+    use crate::etcdserverpb::RequestOp;
 
     fn put_req(bytes: usize) -> PutRequest {
         PutRequest { key: "k".into(), value: vec![0; bytes - 1].into(), ..PutRequest::default() }

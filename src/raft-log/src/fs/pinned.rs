@@ -8,7 +8,7 @@ use std::{
 
 use super::{File, FileSystem, OsFs};
 use crate::Options;
-use base::fs::PinnedPath;
+use orrery_fs::PinnedPath;
 
 /// Resolves the paths below some directories in those directories, wherever they are now.
 pub struct PinnedFs {
@@ -74,7 +74,7 @@ impl FileSystem for PinnedFs {
 mod tests {
     use std::fs;
 
-    use base::types::LogId;
+    use orrery_types::LogId;
 
     use super::*;
     use crate::{Entry, EntryKind, Log};
@@ -95,7 +95,7 @@ mod tests {
         let open = |dir: &Path| {
             fs::create_dir_all(dir.join("wal")).unwrap();
             if is_linked {
-                base::fs::ignore_not_found(fs::remove_file(dir.join("log"))).unwrap();
+                orrery_fs::ignore_not_found(fs::remove_file(dir.join("log"))).unwrap();
                 std::os::unix::fs::symlink(dir.join("wal"), dir.join("log")).unwrap();
             }
             let options = Options::new(dir.join("log"), 4096, 0);

@@ -3,7 +3,7 @@
 use std::{io, path::Path, sync::Arc};
 
 use super::{File, FileSystem};
-use base::fs::stall::StallControl;
+use orrery_fs::stall::StallControl;
 
 /// Delays file and directory syncs during a stall. Reads and writes continue, as they do while the
 /// page cache serves them.
@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
     use crate::OsFs;
-    use base::fs::stall::{Stall, SyncDelay};
+    use orrery_fs::stall::{Stall, SyncDelay};
 
     const SHORT: Duration = Duration::from_millis(100);
     const TIMEOUT: Duration = Duration::from_secs(60);

@@ -31,9 +31,9 @@ use crate::{
         log_id_to_open,
     },
 };
-use raft_log::Log;
-use state_machine::Payload;
-use storage::{Position, Storage};
+use orrery_raft_log::Log;
+use orrery_state_machine::Payload;
+use orrery_storage::{Position, Storage};
 
 /// Maximum entries per write.
 const BATCH_ENTRIES_MAX: usize = 4096;
@@ -99,7 +99,7 @@ pub(crate) enum SnapshotData {
     /// other members.
     Outgoing(OutgoingSnapshot),
     /// A received snapshot that is not installed yet.
-    Incoming(storage::Import),
+    Incoming(orrery_storage::Import),
 }
 
 impl RaftStateMachine<TypeConfig> for ApplyHandle {
@@ -124,7 +124,9 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
             let mut batch = Vec::new();
             let mut responders = Vec::new();
             let mut bytes = 0;
-            if let Some((entry @ state_machine::Entry { id, .. }, responder)) = delayed.take() {
+            if let Some((entry @ orrery_state_machine::Entry { id, .. }, responder)) =
+                delayed.take()
+            {
                 self.reads.wait_until_due(id).await;
                 batch.push(entry);
                 responders.extend(responder);
@@ -221,7 +223,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Flusher {
         let snapshot = self.storage.snapshot();
         let meta = snapshot_meta(&snapshot)?;
         let storage = self.storage.clone();
-        storage::off_thread(move || storage.flush()).await.map_err(io::Error::other)?;
+        orrery_storage::off_thread(move || storage.flush()).await.map_err(io::Error::other)?;
         let snapshot_index = meta.last_log_id.as_ref().map(|id| id.index);
         info!(snapshot_index, "saved snapshot");
         Ok(SnapshotOf::<TypeConfig, SnapshotData> {
@@ -231,7 +233,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Flusher {
     }
 }
 
-fn snapshot_meta(snapshot: &storage::Snapshot) -> io::Result<SnapshotMetaOf<TypeConfig>> {
+fn snapshot_meta(snapshot: &orrery_storage::Snapshot) -> io::Result<SnapshotMetaOf<TypeConfig>> {
     let position = snapshot.position().map_err(io::Error::other)?;
     let (last_log_id, last_membership) = position_to_open(position)?;
     Ok(SnapshotMetaOf::<TypeConfig> { last_log_id, last_membership })
@@ -250,11 +252,11 @@ pub(crate) fn position_to_open(
     Ok((position.applied.map(log_id_to_open), membership))
 }
 
-fn decode_open(entry: OpenEntry, formats: &Formats) -> io::Result<state_machine::Entry> {
+fn decode_open(entry: OpenEntry, formats: &Formats) -> io::Result<orrery_state_machine::Entry> {
     let payload = match entry.payload {
         EntryPayload::Blank => Payload::Blank,
         EntryPayload::Membership(membership) => Payload::Membership(encode_membership(&membership)),
         EntryPayload::Normal(command) => Payload::Command(decode_command(command.bytes, formats)?),
     };
-    Ok(state_machine::Entry { id: log_id_from_open(&entry.log_id), payload })
+    Ok(orrery_state_machine::Entry { id: log_id_from_open(&entry.log_id), payload })
 }

@@ -15,11 +15,11 @@ use std::{
 use tokio::time::Instant;
 
 use super::Applier;
-use base::proto::{
+use orrery_proto::{
     command::{Command, command::Operation},
     etcdserverpb::{RequestOp, request_op::Request},
 };
-use state_machine::{Entry, Payload};
+use orrery_state_machine::{Entry, Payload};
 
 /// Maximum keys that a batch reads or writes.
 const KEYS_MAX: usize = 24;

@@ -1,7 +1,7 @@
 //! Tests of the apply pipeline's validation and notifications.
 
 use super::*;
-use base::proto::{
+use orrery_proto::{
     command::{ForceNewCluster, command::Operation},
     etcdserverpb::{
         Compare, DeleteRangeRequest, Member, PutRequest, TxnRequest, WatchCreateRequest,
@@ -9,14 +9,15 @@ use base::proto::{
     },
     region::Recovery,
 };
-use storage::Location;
+use orrery_storage::Location;
 
 #[test]
 fn rejects_log_gap() {
     #[track_caller]
     fn check(applied: Option<u64>, entries: &[u64], is_ok: bool) {
         let id = |index| LogId { term: 1, node: 1, index };
-        let entry = |index: &u64| state_machine::Entry { id: id(*index), payload: Payload::Blank };
+        let entry =
+            |index: &u64| orrery_state_machine::Entry { id: id(*index), payload: Payload::Blank };
         let entries: Vec<_> = entries.iter().map(entry).collect();
         assert_eq!(check_contiguous(applied.map(id), &entries).is_ok(), is_ok);
     }
@@ -62,7 +63,7 @@ fn rejects_command_from_newer_release() {
         let error = decoded.map_err(|error| error.to_string()).unwrap_err();
         assert_eq!(error, format!("cannot decode command: {message}"));
     };
-    let newest = base::types::Format::NEWEST;
+    let newest = orrery_proto::Format::NEWEST;
     check(
         Command { operation: Some(put()), format: 999, ..Command::default() },
         &format!("format 999 is from a newer release; this release supports up to {newest}"),
@@ -87,7 +88,7 @@ async fn forced_recovery_cancels_watchers_as_compacted() {
         session.request(WatchRequest { request_union });
         assert!(session.next_response().await.unwrap().created);
         // A single batch, as on a member that is catching up.
-        let entry = |(index, operation)| state_machine::Entry {
+        let entry = |(index, operation)| orrery_state_machine::Entry {
             id: LogId { term: 1, node: 1, index },
             payload: Payload::Command(Command { operation: Some(operation), ..Command::default() }),
         };
@@ -107,7 +108,7 @@ fn is_applied_inline(
     progress: &ApplyProgress,
     operations: Vec<Operation>,
 ) -> bool {
-    let entry = |(index, operation)| state_machine::Entry {
+    let entry = |(index, operation)| orrery_state_machine::Entry {
         id: LogId { term: 1, node: 1, index },
         payload: Payload::Command(Command { operation: Some(operation), ..Command::default() }),
     };

@@ -15,10 +15,8 @@ use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 use crate::{PROMOTE_LAG_MAX, Raft, matched, witness::Witnesses};
-use base::{
-    sync::watch,
-    types::{LogId, MemberId},
-};
+use orrery_concurrency::watch;
+use orrery_types::{LogId, MemberId};
 
 /// Duration of an explicit campaign, in election timeouts. Voters reject it for 1 timeout after
 /// losing their leader, and a voter with a longer log always rejects it.

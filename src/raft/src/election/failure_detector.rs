@@ -14,10 +14,8 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 
 use crate::Raft;
-use base::{
-    sync::watch,
-    types::{Timing, Vote},
-};
+use orrery_concurrency::watch;
+use orrery_types::{Timing, Vote};
 
 /// Minimum timeout, in heartbeat intervals. A lost packet is retransmitted sooner than this.
 const HEARTBEATS_MIN: u32 = 4;

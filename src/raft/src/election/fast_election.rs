@@ -24,7 +24,7 @@ use crate::{
     type_config::{log_id_from_open, log_id_to_open, vote_from_open, vote_to_open},
     witness::Rank,
 };
-use base::types::{LogId, MemberId, Vote};
+use orrery_types::{LogId, MemberId, Vote};
 
 impl Raft {
     /// Campaigns whenever the leader is lost and this member is the best successor. Runs until Raft

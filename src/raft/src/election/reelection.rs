@@ -14,7 +14,7 @@ use crate::{
     terms::NO_CANDIDATE,
     type_config::{log_id_from_open, vote_from_open},
 };
-use base::types::{LogId, MemberId, Vote};
+use orrery_types::{LogId, MemberId, Vote};
 
 impl Raft {
     /// Campaigns whenever a candidate of this leader's own term deposes it. Runs until Raft stops.

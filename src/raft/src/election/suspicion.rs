@@ -13,14 +13,12 @@ use crate::{
     message::{LeaderLostRequest, Reply, Request},
     witness::Rank,
 };
-use base::{
-    proto::{
-        care::Mark,
-        peer::{self, Suspicion, SuspicionReply},
-    },
-    sync::watch,
-    types::{LogId, MemberId, Vote},
+use orrery_concurrency::watch;
+use orrery_proto::{
+    care::Mark,
+    peer::{self, Suspicion, SuspicionReply},
 };
+use orrery_types::{LogId, MemberId, Vote};
 
 /// How much earlier or later than this member another voter is expected to notice the same loss.
 const SPREAD: Duration = Duration::from_millis(100);

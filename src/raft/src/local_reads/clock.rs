@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use clocks::{Clocks, Micros};
+use orrery_clocks::{Clocks, Micros};
 
 use super::{MILLISECOND, SECOND, cross_check::Verdict, lock};
-use base::proto::{peer::ClockReading, read_mode::ReadMode};
+use orrery_proto::{peer::ClockReading, read_mode::ReadMode};
 
 /// The smallest step that is detected.
 const STEP_MIN: Micros = MILLISECOND / 2;

@@ -17,20 +17,19 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use clocks::Micros;
+use orrery_clocks::Micros;
 use prost::Message;
 
 use super::{DURATION_MAX, LocalReads, MILLISECOND, lock, micros, sleep, with_drift};
 use crate::Raft;
-use base::{
-    proto::{
-        command::{Command, command::Operation},
-        read_mode::{ClosedTimestamp, ClosedTimestampHeader, ReadMode},
-    },
-    telemetry::METRICS,
-    types::{Format, LogId},
+use orrery_proto::{
+    Format,
+    command::{Command, command::Operation},
+    read_mode::{ClosedTimestamp, ClosedTimestampHeader, ReadMode},
 };
-use raft_log::{Entry, EntryKind};
+use orrery_raft_log::{Entry, EntryKind};
+use orrery_telemetry::METRICS;
+use orrery_types::LogId;
 
 /// Interval between closed timestamps.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -204,7 +203,7 @@ impl Raft {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::care::{Clock, Stamp};
+    use orrery_proto::care::{Clock, Stamp};
 
     fn id(term: u64, index: u64) -> LogId {
         LogId { term, node: 1, index }

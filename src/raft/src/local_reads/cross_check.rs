@@ -5,16 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clocks::Micros;
+use orrery_clocks::Micros;
 
 use super::{
     SECOND,
     clock::{ERROR_MAX, Fallback},
 };
-use base::{
-    proto::{peer::ClockReading, read_mode::ReadMode},
-    types::MemberId,
-};
+use orrery_proto::{peer::ClockReading, read_mode::ReadMode};
+use orrery_types::MemberId;
 
 /// The age up to which a probe confirms a clock.
 const PROBE_LIFETIME: Micros = 5 * SECOND;

@@ -16,15 +16,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clocks::Micros;
+use orrery_clocks::Micros;
 use tokio::time::timeout;
 
 use super::{DURATION_MAX, LocalReads, MILLISECOND, lock, micros, sleep};
 use crate::{Raft, type_config::vote_from_open};
-use base::{
-    proto::read_mode::ReadMode,
-    types::{Format, MemberId, Vote},
-};
+use orrery_proto::{Format, read_mode::ReadMode};
+use orrery_types::{MemberId, Vote};
 
 /// Added to two round trips, it lets a lease survive a retransmission. Between regions, the lease
 /// still ends before the votes of a failover arrive.

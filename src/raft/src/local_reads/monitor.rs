@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use clocks::Micros;
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use orrery_clocks::Micros;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
@@ -14,16 +14,14 @@ use super::{
     lock,
 };
 use crate::Raft;
-use base::{
-    proto::{
-        peer::{ClockProbe, ClockReading, reply::Reply, request::Request},
-        read_mode::{ReadMode, ReadModeStatus},
-    },
-    sync::watch,
-    telemetry::METRICS,
-    types::MemberId,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    peer::{ClockProbe, ClockReading, reply::Reply, request::Request},
+    read_mode::{ReadMode, ReadModeStatus},
 };
-use store::membership::Members;
+use orrery_tables::membership::Members;
+use orrery_telemetry::METRICS;
+use orrery_types::MemberId;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 

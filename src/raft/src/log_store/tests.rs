@@ -19,11 +19,11 @@ use crate::{
         EncodedCommand, OpenEntry, OpenPayload, TypeConfig, entry_from_open, log_id_to_open,
     },
 };
-use base::types::{LogId, Revision};
-use raft_log::{FaultyFs, Log, Options};
-use state_machine::{Payload, StateMachine};
-use storage::{Location, Storage};
-use watch_hub::WatchHub;
+use orrery_raft_log::{FaultyFs, Log, Options};
+use orrery_state_machine::{Payload, StateMachine};
+use orrery_storage::{Location, Storage};
+use orrery_types::{LogId, Revision};
+use orrery_watch_hub::WatchHub;
 
 struct Builder;
 
@@ -47,7 +47,7 @@ fn build(files: FaultyFs, storage: Storage) -> ((), LogStore, ApplyHandle) {
         hub: WatchHub::new(storage.clone(), Revision::EMPTY_STORE),
         applied: ApplyProgress::default(),
         listener: Box::new(drop),
-        settings: settings::Settings::default(),
+        settings: orrery_settings::Settings::default(),
         gaps: GapPolicy::Allow,
         tracer: Default::default(),
         formats: Default::default(),
@@ -91,7 +91,7 @@ async fn purge_stops_at_durable_index() {
 async fn truncation_is_durable_before_snapshot_install() {
     let id = |term, index| LogId { term, node: 1, index };
     let other = Storage::open(Location::Memory).unwrap();
-    let entry = state_machine::Entry { id: id(2, 5), payload: Payload::Blank };
+    let entry = orrery_state_machine::Entry { id: id(2, 5), payload: Payload::Blank };
     StateMachine::open(other.clone()).unwrap().apply(vec![entry]).unwrap();
     let (_, _, mut leader) = build(FaultyFs::new(0), other);
     for seed in 0..20 {

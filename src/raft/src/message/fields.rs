@@ -8,8 +8,8 @@ use super::{
     SnapshotProgress, SnapshotReply, SnapshotStart, TransferReply, TransferRequest, VoteReply,
     VoteRequest, kind,
 };
-use base::types::{LogId, MemberId, TraceContext, Vote};
-use raft_log::{Entry, EntryKind};
+use orrery_raft_log::{Entry, EntryKind};
+use orrery_types::{LogId, MemberId, TraceContext, Vote};
 
 /// A reader over the remaining bytes of a payload.
 pub(super) struct Reader(pub(super) Bytes);

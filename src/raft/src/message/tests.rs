@@ -3,7 +3,7 @@
 use proptest::{collection::vec, option, prelude::*};
 
 use super::*;
-use raft_log::EntryKind;
+use orrery_raft_log::EntryKind;
 
 fn vote() -> impl Strategy<Value = Vote> {
     any::<(u64, u64, bool)>().prop_map(|(term, node, committed)| Vote { term, node, committed })

@@ -14,7 +14,7 @@ use std::{
 };
 
 use crate::message::{VoteReply, VoteRequest};
-use base::types::{LogId, MemberId, Vote};
+use orrery_types::{LogId, MemberId, Vote};
 
 /// The last log ids learned in this member's latest election. Cheap to clone.
 #[derive(Clone, Default)]

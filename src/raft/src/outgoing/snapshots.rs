@@ -24,8 +24,9 @@ use crate::{
     },
     witness::snapshot_for,
 };
-use base::{telemetry::METRICS, types::LogId};
-use storage::Scope;
+use orrery_storage::Scope;
+use orrery_telemetry::METRICS;
+use orrery_types::LogId;
 
 /// Number of chunks, about 1 MiB each, that are read ahead of sending.
 const CHUNKS_AHEAD: usize = 2;
@@ -98,12 +99,12 @@ fn is_interruption(error: &PeerError) -> bool {
 
 /// Streams the rows that the receiver lacks. Reads on a blocking thread, a few chunks ahead.
 fn read_chunks(
-    store: Arc<storage::Snapshot>,
+    store: Arc<orrery_storage::Snapshot>,
     scope: Scope,
     progress: SnapshotProgress,
 ) -> ReceiverStream<io::Result<Bytes>> {
     let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-    storage::spawn_off_thread(async move {
+    orrery_storage::spawn_off_thread(async move {
         let SnapshotProgress { checksum, last_key } = progress;
         for chunk in store.export_scope(scope).resume((checksum, &last_key)) {
             let chunk = chunk.map_err(io::Error::other);
@@ -119,7 +120,7 @@ fn read_chunks(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use storage::{Location, Storage};
+    use orrery_storage::{Location, Storage};
 
     #[tokio::test(start_paused = true)]
     async fn discards_snapshot_rejected_by_receiver() {

@@ -14,7 +14,7 @@ use std::{
 
 use tokio::time::sleep;
 
-use base::types::LogId;
+use orrery_types::LogId;
 
 /// Time for which both sides retain an interrupted snapshot, and the leader retains the log for a
 /// follower that was catching up. Long enough for a host to restart its network. Retention costs
@@ -24,7 +24,7 @@ pub(crate) const RESUME_WINDOW: Duration = Duration::from_secs(60);
 /// A point-in-time snapshot of the store. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct OutgoingSnapshot {
-    pub(crate) store: Arc<storage::Snapshot>,
+    pub(crate) store: Arc<orrery_storage::Snapshot>,
     /// Unique among this member's snapshots, even across restarts.
     pub(crate) id: u64,
 }
@@ -63,7 +63,7 @@ impl OutgoingSnapshots {
         OutgoingSnapshots(Arc::new(Inner { next_id, sending, interrupted: Mutex::default() }))
     }
 
-    pub(crate) fn create(&self, store: storage::Snapshot) -> OutgoingSnapshot {
+    pub(crate) fn create(&self, store: orrery_storage::Snapshot) -> OutgoingSnapshot {
         // ID 0 means "no ID".
         let id = self.0.next_id.fetch_add(1, Ordering::Relaxed).max(1);
         OutgoingSnapshot { store: Arc::new(store), id }
@@ -117,7 +117,7 @@ impl OutgoingSnapshots {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use storage::{Location, Storage};
+    use orrery_storage::{Location, Storage};
 
     fn log_id(index: u64) -> LogId {
         LogId { term: 1, node: 1, index }

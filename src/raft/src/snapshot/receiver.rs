@@ -13,8 +13,8 @@ use crate::{
     message::SnapshotProgress,
     transport::{IncomingSnapshot, SnapshotChunks},
 };
-use base::types::MemberId;
-use storage::{Import, Storage, off_thread};
+use orrery_storage::{Import, Storage, off_thread};
+use orrery_types::MemberId;
 
 /// Receives one snapshot at a time. Cheap to clone.
 #[derive(Clone)]
@@ -125,8 +125,8 @@ mod tests {
         snapshot::outgoing::{OutgoingSnapshot, OutgoingSnapshots},
         transport::SnapshotError,
     };
-    use base::types::Vote;
-    use storage::{Location, tables::Table};
+    use orrery_storage::{Location, tables::Table};
+    use orrery_types::Vote;
 
     const FROM: MemberId = MemberId(2);
 

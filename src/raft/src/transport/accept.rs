@@ -19,11 +19,9 @@ use super::{
     http, serve,
     wire::{self, Wire},
 };
-use base::{
-    network::{Listener, Stream, Tls},
-    tls::{self, address},
-    types::Format,
-};
+use orrery_net::{Listener, Stream, Tls};
+use orrery_proto::Format;
+use orrery_tls::address;
 
 /// Maximum connections that have not completed the handshake. Beyond this the oldest is closed, so
 /// that idle connections cannot lock members out.
@@ -126,7 +124,7 @@ async fn establish(
 fn log_rejected(inner: &Inner, from: Option<SocketAddr>, error: &io::Error) {
     const MESSAGE: &str = "rejected connection on peer endpoint";
     let remote_addr = format_addr(from);
-    let reason = tls::go_error(error);
+    let reason = orrery_tls::go_error(error);
     // A port scan or a load balancer health check.
     if error.kind() == io::ErrorKind::UnexpectedEof {
         debug!(remote_addr, error = reason, "{MESSAGE}");
@@ -156,7 +154,7 @@ pub(super) async fn tls_handshake(
         address::check(certificate, from.ip()).await.map_err(io::Error::other)?;
     }
     let expiry = tls.expiry(stream.get_ref().1);
-    Ok(Box::new(tls::Expiring::new(stream, expiry)))
+    Ok(Box::new(orrery_tls::Expiring::new(stream, expiry)))
 }
 
 async fn read_hello(

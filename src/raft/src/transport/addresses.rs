@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
-use base::network::PeerUrl;
+use orrery_net::PeerUrl;
 
 /// Shared through an [`Arc`] by all lanes to one peer.
 #[derive(Default)]

@@ -8,10 +8,8 @@ use super::{
     document::{self, TIMEOUT},
     http,
 };
-use base::{
-    network::{Listener, Network, PeerUrl, Tls},
-    types::ClusterId,
-};
+use orrery_net::{Listener, Network, PeerUrl, Tls};
+use orrery_types::ClusterId;
 
 pub(super) const PATH: &str = "/orrery/adoption";
 

@@ -26,7 +26,8 @@ use super::{
     wire::{self, Wire, Writer},
 };
 use crate::message::{Message, Reply, Request};
-use base::{sync::watch, telemetry::Histogram};
+use orrery_concurrency::watch;
+use orrery_telemetry::Histogram;
 
 /// Capacity of the request queue. When it is full, callers block until their own timeouts.
 pub(super) const QUEUED_REQUESTS: usize = 1024;

@@ -17,13 +17,10 @@ use super::{
     wire::{ConnectionConfig, Wire},
 };
 use crate::Formats;
-use base::proto::diagnosis::FailureCause;
-use base::{
-    network::{Network, PeerUrl, Stream, Tls, dial},
-    telemetry::PeerMetrics,
-    tls,
-    types::{Format, MemberId},
-};
+use orrery_net::{Network, PeerUrl, Stream, Tls, dial};
+use orrery_proto::{Format, diagnosis::FailureCause};
+use orrery_telemetry::PeerMetrics;
+use orrery_types::MemberId;
 
 /// Connect timeout per address. Covers several intercontinental round trips, or one lost packet
 /// (first retransmitted after 1 s).
@@ -104,7 +101,7 @@ impl Dialer {
         let failed = |error: io::Error| PeerError::Unreachable {
             kind: error.kind(),
             cause: FailureCause::of_dial(&error),
-            reason: format!("{url}: {}", tls::go_error(&error)),
+            reason: format!("{url}: {}", orrery_tls::go_error(&error)),
         };
         let mut stream = connect(&*self.network, self.tls.as_ref(), url).await.map_err(failed)?;
         let format = self.formats.persisted();
@@ -146,7 +143,7 @@ pub(super) async fn connect(
     let stream = dial::handshake(stream, &url.address, (tls.client)().await);
     let stream = io_timeout(HANDSHAKE_TIMEOUT, stream).await?;
     let expiry = tls.expiry(stream.get_ref().1);
-    Ok(Box::new(tls::Expiring::new(stream, expiry)))
+    Ok(Box::new(orrery_tls::Expiring::new(stream, expiry)))
 }
 
 /// Runs `future`, converting a timeout to an I/O error.

@@ -12,10 +12,8 @@ use super::{
     handshake::{self, Preface},
     http,
 };
-use base::{
-    network::{Listener, Stream, Tls, http_head},
-    types::ClusterId,
-};
+use orrery_net::{Listener, Stream, Tls, http_head};
+use orrery_types::ClusterId;
 
 /// Timeout for one request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);

@@ -4,8 +4,9 @@ use std::io;
 
 use super::handshake::Refusal;
 use crate::message::RemoteError;
-use base::proto::diagnosis::FailureCause;
-use base::{network::PeerUrl, types::MemberId};
+use orrery_net::PeerUrl;
+use orrery_proto::diagnosis::FailureCause;
+use orrery_types::MemberId;
 
 /// The reason a peer request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

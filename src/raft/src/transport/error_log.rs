@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::PeerError;
-use base::types::MemberId;
+use orrery_types::MemberId;
 
 /// Interval after which a persistent failure is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
@@ -78,7 +78,7 @@ mod tests {
     use std::io;
 
     use super::*;
-    use base::tls::{self, chain::CertError};
+    use orrery_tls::chain::CertError;
 
     #[tokio::test(start_paused = true)]
     async fn logs_each_reason_once_per_interval() {
@@ -98,7 +98,7 @@ mod tests {
     async fn ignores_current_time_in_reason() {
         let mut dedup = LogDeduplicator::default();
         let mut should_log = |error: CertError| {
-            let message = tls::go_error(&io::Error::other(rustls::Error::from(error)));
+            let message = orrery_tls::go_error(&io::Error::other(rustls::Error::from(error)));
             assert!(message.contains("2030-01-01T00:00:0"), "{message}");
             dedup.should_log(&format!("https://a:2380: {message}; https://b:2380: {message}"))
         };

@@ -10,10 +10,8 @@ use crate::message::{
     AppendReply, AppendRequest, RemoteError, Reply, Request, SnapshotProgress, SnapshotReply,
     SnapshotStart,
 };
-use base::{
-    proto::etcdserverpb::Member,
-    types::{ClusterId, MemberId},
-};
+use orrery_proto::etcdserverpb::Member;
+use orrery_types::{ClusterId, MemberId};
 
 /// Decides which peers may connect.
 pub trait PeerFilter: Send + Sync {

@@ -25,10 +25,9 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use base::{
-    network::Stream,
-    types::{ClusterId, Format, MemberId},
-};
+use orrery_net::Stream;
+use orrery_proto::Format;
+use orrery_types::{ClusterId, MemberId};
 
 /// No text protocol begins with a zero byte.
 pub const MAGIC: &[u8; 8] = b"\0orrery\n";

@@ -14,11 +14,9 @@ use super::{
     join,
     peer_state::{self, PeerState},
 };
-use base::{
-    network::{Network, PeerUrl, Stream, Tls, http_head},
-    proto::etcdserverpb::Member,
-    types::{ClusterId, MemberId},
-};
+use orrery_net::{Network, PeerUrl, Stream, Tls, http_head};
+use orrery_proto::etcdserverpb::Member;
+use orrery_types::{ClusterId, MemberId};
 
 /// Maximum size of a request head. Orrery and curl both send about 100 bytes.
 pub(super) const REQUEST_BYTES_MAX: usize = 8 << 10;

@@ -13,7 +13,7 @@ use super::{
     error_log::LogDeduplicator,
     handshake::{Hello, Lane},
 };
-use base::types::MemberId;
+use orrery_types::MemberId;
 
 /// The open inbound connections. A member that redials has abandoned its previous connection,
 /// possibly unnoticed here, so the new one replaces it.

@@ -7,10 +7,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 
 use super::{dial::io_timeout, http};
-use base::{
-    network::{Network, PeerUrl, Tls, http_head},
-    tls,
-};
+use orrery_net::{Network, PeerUrl, Tls, http_head};
 
 const REQUEST: &str = "POST /orrery/join";
 const HEADER: &str = "X-Orrery-Join";
@@ -42,7 +39,7 @@ pub async fn post_join(
 ) -> Result<Bytes, String> {
     let header = format!("{HEADER}: {}\r\n", STANDARD.encode(request));
     let response = io_timeout(TIMEOUT, http::exchange(network, tls, url, (REQUEST, &header))).await;
-    let response = response.map_err(|error| tls::go_error(&error))?;
+    let response = response.map_err(|error| orrery_tls::go_error(&error))?;
     let invalid = |reason| format!("not a peer URL of a release that supports --join: {reason}");
     let body = http::Response::parse(&response).map_err(invalid)?.body;
     let text: String = serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))?;

@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use super::Peers;
-use base::types::MemberId;
+use orrery_types::MemberId;
 
 impl Peers {
     /// Returns the median round-trip time to the member, if known.

@@ -8,12 +8,9 @@ use super::{
     document::{self, TIMEOUT},
     http::{self, MemberJson},
 };
-use base::{
-    network::{Listener, Network, PeerUrl, Tls, http_head},
-    proto::etcdserverpb::Member,
-    tls,
-    types::ClusterId,
-};
+use orrery_net::{Listener, Network, PeerUrl, Tls, http_head};
+use orrery_proto::etcdserverpb::Member;
+use orrery_types::ClusterId;
 
 pub(super) const PATH: &str = "/orrery/bootstrap";
 
@@ -96,7 +93,7 @@ pub async fn fetch_state(
     url: &PeerUrl,
 ) -> Result<PeerState, String> {
     let response = io_timeout(TIMEOUT, http::request(network, tls, url, PATH)).await;
-    parse(&response.map_err(|error| tls::go_error(&error))?)
+    parse(&response.map_err(|error| orrery_tls::go_error(&error))?)
 }
 
 fn parse(response: &[u8]) -> Result<PeerState, String> {

@@ -30,7 +30,7 @@ use super::{
     wire::{self, Wire, Writer},
 };
 use crate::message::{AppendReply, AppendRequest, Message, Reply, Request};
-use base::sync::watch;
+use orrery_concurrency::watch;
 
 /// Maximum requests per stream whose replies have not been consumed. The receiver buffers this many
 /// and closes a connection that exceeds it, so both sides must use the same value.

@@ -29,7 +29,7 @@ use crate::message::{
     AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd, SnapshotPart,
     SnapshotStart,
 };
-use base::types::MemberId;
+use orrery_types::MemberId;
 
 /// Chunks buffered ahead of disk writes.
 const QUEUED_CHUNKS: usize = 4;
@@ -301,7 +301,7 @@ mod tests {
             tests::{CONFIG, VOTE, wire_pair},
         },
     };
-    use base::proto::etcdserverpb::Member;
+    use orrery_proto::etcdserverpb::Member;
 
     /// A handler that only accepts snapshots.
     struct SnapshotSink;

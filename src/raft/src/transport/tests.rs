@@ -24,12 +24,10 @@ use crate::{
         LeaderLostRequest, RemoteError, TransferReply, TransferRequest, VoteReply, VoteRequest,
     },
 };
-use base::{
-    network::Sockets,
-    proto::etcdserverpb::Member,
-    types::{LogId, TraceContext, Vote},
-};
-use raft_log::{Entry, EntryKind};
+use orrery_net::Sockets;
+use orrery_proto::etcdserverpb::Member;
+use orrery_raft_log::{Entry, EntryKind};
+use orrery_types::{LogId, TraceContext, Vote};
 
 const CLUSTER: ClusterId = ClusterId(0xc);
 const DEAD_AFTER: Duration = Duration::from_millis(300);

@@ -6,10 +6,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{PeerError, Peers};
-use base::{
-    proto::peer::{Reply, Request, reply, request},
-    types::MemberId,
-};
+use orrery_proto::peer::{Reply, Request, reply, request};
+use orrery_types::MemberId;
 
 impl Peers {
     /// Sends `request` to a member and returns its reply, which may be of any kind.

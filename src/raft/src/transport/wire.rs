@@ -14,7 +14,8 @@ use crate::{
     frame::{self, Decoder},
     message::{self, Message},
 };
-use base::{network::Stream, telemetry::PeerMetrics};
+use orrery_net::Stream;
+use orrery_telemetry::PeerMetrics;
 
 /// Bytes to coalesce into one write. Larger writes are no cheaper, and later messages cannot
 /// overtake buffered ones.

@@ -11,16 +11,14 @@ use super::{
     AuditDeps, Auditor, QUEUE_MAX, QueuedEvent,
     writer::{INTERVAL, Stream, report, write},
 };
-use audit::{
+use orrery_audit::{
     EVENTS,
     chain::{Chain, Destination, LineHash},
     line::Line,
 };
-use base::{
-    proto::mark::{format_time, now_ms},
-    types::KeyRange,
-};
-use store::membership::history;
+use orrery_proto::mark::{format_time, now_ms};
+use orrery_tables::membership::history;
+use orrery_types::KeyRange;
 
 /// Keys in events are cut to this length, since a denied client chooses them.
 const KEY_BYTES_MAX: usize = 1024;
@@ -53,7 +51,8 @@ pub(super) async fn run(
         let has_started = || members.borrow().rows.iter().any(|row| row.incarnation.is_some());
         if !is_first || dropped + count > 0 || auditor.is_enabled() && has_started() {
             let history = history::read(&deps.storage.snapshot()).unwrap_or_default();
-            let (events, history) = (std::mem::take(&mut events), audit::history_name(history.id));
+            let (events, history) =
+                (std::mem::take(&mut events), orrery_audit::history_name(history.id));
             let round = Round { events, dropped, history, is_first, is_last };
             let (open, destination) = (chain.take(), to.clone());
             let work = move || round.append(open, &destination);

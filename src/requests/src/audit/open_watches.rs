@@ -8,10 +8,8 @@ use std::{
 
 use super::{AuditEvent, Auditor, QueuedEvent};
 use crate::Client;
-use base::{
-    proto::{audit::AuditSet, mark::now_ms},
-    types::KeyRange,
-};
+use orrery_proto::{audit::AuditSet, mark::now_ms};
+use orrery_types::KeyRange;
 
 #[derive(Default)]
 pub(super) struct OpenWatches(Mutex<State>);

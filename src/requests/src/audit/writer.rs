@@ -10,13 +10,11 @@ use tracing::{info, warn};
 
 use super::{AuditDeps, Auditor, QueuedEvent, events};
 use crate::Freshness;
-use audit::{CHANGES, EVENTS, chain::Chain, export::Exporter};
-use base::{
-    dependency::{Dependency, Kind, STALL_TIME},
-    telemetry::METRICS,
-};
-use storage::{no_yield_if, off_thread};
-use store::{membership::history, mvcc};
+use orrery_audit::{CHANGES, EVENTS, chain::Chain, export::Exporter};
+use orrery_concurrency::dependency::{Dependency, Kind, STALL_TIME};
+use orrery_storage::{no_yield_if, off_thread};
+use orrery_tables::{membership::history, mvcc};
+use orrery_telemetry::METRICS;
 
 /// Interval between writes.
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);
@@ -84,7 +82,7 @@ async fn export(
     trimmed: &mut u64,
 ) -> Result<Export, String> {
     let mut view = mvcc::View::new(deps.storage.snapshot()).map_err(|error| error.to_string())?;
-    let mut exported = audit::position(view.snapshot()).map_err(|e| e.to_string())?.sequence;
+    let mut exported = orrery_audit::position(view.snapshot()).map_err(|e| e.to_string())?.sequence;
     let (mut revision, mut is_late) = (view.revision(), false);
     if let Some(to) = &deps.destination
         && (exported > 0 || has_earlier_log(auditor, deps).await)
@@ -160,11 +158,15 @@ pub(super) async fn write<T: Send + 'static>(
     }
 }
 
-async fn trim(deps: &AuditDeps, trimmed: &mut u64, exported: u64) -> Result<(), storage::Error> {
+async fn trim(
+    deps: &AuditDeps,
+    trimmed: &mut u64,
+    exported: u64,
+) -> Result<(), orrery_storage::Error> {
     let end = exported.saturating_sub(KEPT_RECORDS);
     while *trimmed + (TRIMMED_PER_WRITE as u64) < end {
         let (snapshot, from) = (deps.storage.snapshot(), *trimmed);
-        let work = move || audit::trim(&snapshot, from..end, TRIMMED_PER_WRITE);
+        let work = move || orrery_audit::trim(&snapshot, from..end, TRIMMED_PER_WRITE);
         *trimmed = off_thread(move || no_yield_if(true, work)).await?;
     }
     Ok(())

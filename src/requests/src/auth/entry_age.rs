@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use base::proto::mark::now_ms;
-use raft::Raft;
+use orrery_proto::mark::now_ms;
+use orrery_raft::Raft;
 
 /// Returns a lower bound on the age of the applied entry `index`. An entry that this process has
 /// replayed, or one of an earlier term, is not new, so any clock may judge it.

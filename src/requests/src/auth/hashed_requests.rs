@@ -4,7 +4,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 
 use super::Authenticator;
 use crate::Error;
-use base::proto::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest};
+use orrery_proto::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest};
 
 impl Authenticator {
     /// Replaces the password in `request` with its hash.

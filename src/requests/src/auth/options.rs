@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::Jwt;
-use settings::Settings;
+use orrery_settings::Settings;
 
 /// Authentication options from the flags.
 #[derive(Clone)]

@@ -14,9 +14,9 @@ use futures::{
 
 use super::{Authenticator, PresentedCredentials};
 use crate::Error;
-use base::types::KeyRange;
-use state_machine::RulesVersion;
-use store::auth::{Access, AuthInfo, Rules, table};
+use orrery_state_machine::RulesVersion;
+use orrery_tables::auth::{Access, AuthInfo, Rules, table};
+use orrery_types::KeyRange;
 
 /// The caller of a stream, as it was authenticated once.
 pub struct ReadAccess {

@@ -14,7 +14,7 @@ use aws_lc_rs::digest::{self, SHA256};
 use rand::seq::IndexedRandom;
 use tokio::time::Instant;
 
-use store::auth::Change;
+use orrery_tables::auth::Change;
 
 const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 const SECRET_LENGTH: usize = 16;

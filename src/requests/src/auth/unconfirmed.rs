@@ -7,9 +7,9 @@ use std::{io, sync::atomic::Ordering};
 
 use super::Authenticator;
 use crate::Error;
-use base::health::UNCONFIRMED_ACCESS;
-use raft::{Formats, changes_access, decode_entry};
-use raft_log::LogReader;
+use orrery_diagnosis::UNCONFIRMED_ACCESS;
+use orrery_raft::{Formats, changes_access, decode_entry};
+use orrery_raft_log::LogReader;
 
 /// Maximum bytes of entries that are read at once.
 const READ_BYTES_MAX: usize = 4 << 20;

@@ -3,10 +3,11 @@
 use std::time::Instant;
 
 use crate::compaction::Compactions;
-use base::{telemetry::METRICS, types::Revision};
-use state_machine::View;
-use storage::{Storage, off_thread};
-use store::mvcc::{self, HashKv};
+use orrery_state_machine::View;
+use orrery_storage::{Storage, off_thread};
+use orrery_tables::mvcc::{self, HashKv};
+use orrery_telemetry::METRICS;
+use orrery_types::Revision;
 
 /// Computes hashes of the local key space. Cheap to clone.
 #[derive(Clone)]

@@ -13,9 +13,9 @@ use std::time::Duration;
 use tonic::{Code, Status};
 
 use crate::Error;
-use base::types::Revision;
-use state_machine::Rejection;
-use store::{membership, mvcc};
+use orrery_state_machine::Rejection;
+use orrery_tables::{membership, mvcc};
+use orrery_types::Revision;
 
 impl From<Error> for Status {
     fn from(error: Error) -> Status {

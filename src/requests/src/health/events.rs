@@ -9,14 +9,12 @@ use super::{
     timeline::Timeline,
     tracker::Tracker,
 };
-use base::{
-    proto::{activity::EventKind, etcdserverpb::Member, health::Condition},
-    sync::watch,
-    telemetry::METRICS,
-    types::MemberId,
-};
-use raft::{Leadership, Raft};
-use store::membership::Members;
+use orrery_concurrency::watch;
+use orrery_proto::{activity::EventKind, etcdserverpb::Member, health::Condition};
+use orrery_raft::{Leadership, Raft};
+use orrery_tables::membership::Members;
+use orrery_telemetry::METRICS;
+use orrery_types::MemberId;
 
 /// Time for a starting member to reach a quorum before it warns.
 const CONNECT_TIME_MS: u64 = 5000;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::types::Timing;
+use orrery_types::Timing;
 
 /// A peer's longest recent delay extends this member's limit by this multiple. Members that share
 /// a workload are delayed at different moments and by different amounts.

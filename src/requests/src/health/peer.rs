@@ -6,11 +6,9 @@ use super::{
     limits::Limits,
     timers::{HoldDown, Timer},
 };
-use base::{
-    proto::health::{Condition, HealthReport},
-    types::MemberId,
-};
-use raft::LinkProgress;
+use orrery_proto::health::{Condition, HealthReport};
+use orrery_raft::LinkProgress;
+use orrery_types::MemberId;
 
 /// Whether a peer responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

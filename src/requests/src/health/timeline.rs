@@ -8,7 +8,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use base::proto::activity::{ActivityEvent, EventKind};
+use orrery_proto::activity::{ActivityEvent, EventKind};
 
 const EVENTS_MAX: usize = 200;
 

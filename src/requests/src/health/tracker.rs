@@ -16,11 +16,9 @@ use super::{
     peer::{Contact, Peer},
     timers::{Lag, RecentMax, Timer},
 };
-use base::{
-    proto::health::{Condition, HealthReport, MemberHealthState},
-    types::{MemberId, Timing},
-};
-use raft::{Leadership, LinkProgress, Progress};
+use orrery_proto::health::{Condition, HealthReport, MemberHealthState};
+use orrery_raft::{Leadership, LinkProgress, Progress};
+use orrery_types::{MemberId, Timing};
 
 /// A member's health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

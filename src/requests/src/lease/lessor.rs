@@ -28,22 +28,20 @@ use tokio::{
 
 use self::{timers::Timers, unapplied::UnappliedRevokes};
 use crate::lease::TTL_DEFERRED;
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest},
-    },
-    sync::watch,
-    telemetry::METRICS,
-    types::LeaseId,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest},
 };
-use raft::{ProposeError, Raft};
-use state_machine::baseline_command;
-use store::{
+use orrery_raft::{ProposeError, Raft};
+use orrery_state_machine::baseline_command;
+use orrery_tables::{
     lease::{self, Cadence, ExpiryQueue, Lease},
     membership::Members,
     migration::Connections,
 };
+use orrery_telemetry::METRICS;
+use orrery_types::LeaseId;
 
 /// Maximum interval between checks for expired leases; below the minimum lease TTL.
 const LEASE_TICK: Duration = Duration::from_millis(100);

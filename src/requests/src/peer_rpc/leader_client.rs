@@ -9,12 +9,10 @@ use crate::{
     Error,
     peer_rpc::request::{self, PeerRequest},
 };
-use base::{
-    proto::peer::{reply, request::Request},
-    sync::watch,
-    types::MemberId,
-};
-use raft::{Leadership, PeerError, Raft};
+use orrery_concurrency::watch;
+use orrery_proto::peer::{reply, request::Request};
+use orrery_raft::{Leadership, PeerError, Raft};
+use orrery_types::MemberId;
 
 /// Retry delay if no leader change is signalled.
 const LEADER_RETRY: Duration = Duration::from_millis(20);

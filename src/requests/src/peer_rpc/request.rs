@@ -2,26 +2,24 @@
 
 use std::time::Duration;
 
-use base::{
-    proto::{
-        care::{AdminPeerReply, AdminPeerRequest},
-        connect::{MigrationReply, MigrationRequest},
-        health::HealthReport,
-        peer::{
-            AddressesReply, AddressesRequest, Announce, AnnounceReply, Campaign, CampaignReply,
-            Forwarded, ForwardedReply, HashKv, HashKvReply, LeaseOrder, LeaseOrderReply,
-            LeaseRenew, LeaseRenewReply, LeaseTimeToLive, LeaseTimeToLiveReply, LeasesRenew,
-            LeasesRenewReply, LogRequest, LogShared, LogSharedReply, MemberHealth,
-            MemberHealthReply, MemberPromote, MemberPromoteReply, Propose, ProposeOnce,
-            ProposeReply, ReadIndex, ReadIndexReply, RegionLead, RegionLeadReply, TimingReply,
-            TimingRequest, Versions, VersionsRequest, reply, request,
-        },
-        region::MemberLog,
-        throughput::{UsageReply, UsageRequest},
+use orrery_proto::{
+    care::{AdminPeerReply, AdminPeerRequest},
+    connect::{MigrationReply, MigrationRequest},
+    health::HealthReport,
+    peer::{
+        AddressesReply, AddressesRequest, Announce, AnnounceReply, Campaign, CampaignReply,
+        Forwarded, ForwardedReply, HashKv, HashKvReply, LeaseOrder, LeaseOrderReply, LeaseRenew,
+        LeaseRenewReply, LeaseTimeToLive, LeaseTimeToLiveReply, LeasesRenew, LeasesRenewReply,
+        LogRequest, LogShared, LogSharedReply, MemberHealth, MemberHealthReply, MemberPromote,
+        MemberPromoteReply, Propose, ProposeOnce, ProposeReply, ReadIndex, ReadIndexReply,
+        RegionLead, RegionLeadReply, TimingReply, TimingRequest, Versions, VersionsRequest, reply,
+        request,
     },
-    types::MemberId,
+    region::MemberLog,
+    throughput::{UsageReply, UsageRequest},
 };
-use raft::{PeerError, Peers};
+use orrery_raft::{PeerError, Peers};
+use orrery_types::MemberId;
 
 /// The error for an unsupported request. Every release sends and matches this exact text.
 pub const UNKNOWN: &str = "an unknown kind of request";

@@ -5,12 +5,13 @@ use std::{sync::Arc, time::Duration};
 use tracing::warn;
 
 use crate::peer_rpc::request;
-use base::{
-    proto::peer::{Versions, VersionsRequest},
-    types::{Format, MemberId},
+use orrery_proto::{
+    Format,
+    peer::{Versions, VersionsRequest},
 };
-use raft::{Formats, Raft};
-use store::membership::Members;
+use orrery_raft::{Formats, Raft};
+use orrery_tables::membership::Members;
+use orrery_types::MemberId;
 
 /// Timeout for a response, which may involve a disk write.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);

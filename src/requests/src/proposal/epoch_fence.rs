@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use base::types::MemberId;
+use orrery_types::MemberId;
 
 /// Processes tracked per member. Only the latest is running. Messages from the others may still be
 /// in flight, but an exited process never retries.

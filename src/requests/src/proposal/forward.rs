@@ -22,17 +22,15 @@ use crate::{
     proposal::pending::{PendingProposals, ProposalOutcome, SendEpoch, UncertainReason},
     spans::BatchTraces,
 };
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::LeaseCheckpointRequest,
-        peer::{Propose, ProposeOnce, ProposeReply},
-    },
-    telemetry::traces,
-    types::TraceContext,
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::LeaseCheckpointRequest,
+    peer::{Propose, ProposeOnce, ProposeReply},
 };
-use raft::Leadership;
-use state_machine::baseline_command;
+use orrery_raft::Leadership;
+use orrery_state_machine::baseline_command;
+use orrery_telemetry::traces;
+use orrery_types::TraceContext;
 
 /// Maximum number of proposals in a batch.
 const BATCH_MAX: usize = 256;

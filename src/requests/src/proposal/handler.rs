@@ -10,11 +10,9 @@ use tokio::{
 };
 
 use super::epoch_fence::EpochFence;
-use base::{
-    proto::peer::{Propose, ProposeOnce, ProposeReply, Trace, reply::Reply},
-    types::{MemberId, TraceContext},
-};
-use raft::{ApplyProgress, ProposeError, Raft};
+use orrery_proto::peer::{Propose, ProposeOnce, ProposeReply, Trace, reply::Reply};
+use orrery_raft::{ApplyProgress, ProposeError, Raft};
+use orrery_types::{MemberId, TraceContext};
 
 /// Maximum number of committed but unapplied entries before new proposals must wait.
 const APPLY_GAP_MAX: u64 = 5000;

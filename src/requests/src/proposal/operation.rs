@@ -1,20 +1,18 @@
 //! Maps each write request to its command and response type.
 
-use base::{
-    proto::{
-        command::command,
-        etcdserverpb::{
-            AlarmRequest, AlarmResponse, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest,
-            AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest,
-            AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-            AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest,
-            DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse,
-            LeaseRevokeRequest, PutRequest, PutResponse, TxnRequest, TxnResponse,
-        },
+use orrery_proto::{
+    command::command,
+    etcdserverpb::{
+        AlarmRequest, AlarmResponse, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest,
+        AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest,
+        AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
+        AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest,
+        DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, PutRequest,
+        PutResponse, TxnRequest, TxnResponse,
     },
-    types::Revision,
 };
-use state_machine::Reply;
+use orrery_state_machine::Reply;
+use orrery_types::Revision;
 
 /// A write request that can be proposed.
 pub trait Operation {

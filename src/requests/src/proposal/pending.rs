@@ -43,12 +43,10 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use base::{
-    proto::command::Command,
-    types::{LogId, MemberId},
-};
-use raft::{EntryType, Outcome};
-use state_machine::ApplyResult;
+use orrery_proto::command::Command;
+use orrery_raft::{EntryType, Outcome};
+use orrery_state_machine::ApplyResult;
+use orrery_types::{LogId, MemberId};
 
 /// The outcome of one attempt to propose a command.
 #[derive(Debug)]

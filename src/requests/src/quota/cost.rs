@@ -1,7 +1,7 @@
 //! The quota cost of a request in bytes, by etcd's formula.
 
-use base::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
-use state_machine::txn_takes_space;
+use orrery_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
+use orrery_state_machine::txn_takes_space;
 
 /// Cost of a key in addition to its key and value bytes.
 const KV_OVERHEAD: u64 = 256;
@@ -34,7 +34,7 @@ fn branch(operations: &[RequestOp]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::RangeRequest;
+    use orrery_proto::etcdserverpb::RangeRequest;
 
     fn put_of(key: &'static str, value: &'static str) -> Request {
         let (key, value) = (key.into(), value.into());

@@ -15,10 +15,10 @@ use std::{
 use nix::fcntl::{FallocateFlags, fallocate};
 use tracing::{info, warn};
 
-use storage::{free_bytes, total_bytes};
+use orrery_storage::{free_bytes, total_bytes};
 
 /// Default reserve on a large disk: enough for a running RocksDB compaction plus concurrent flushes
-/// and log segments. See [`storage::SizeUnit`] for their sizes.
+/// and log segments. See [`orrery_storage::SizeUnit`] for their sizes.
 const RESERVE_BYTES: u64 = 512 << 20;
 
 /// On a small disk, the default reserve is the disk size divided by this.

@@ -7,9 +7,9 @@ use tracing::{info, warn};
 
 use super::{POISONED, Quota};
 use crate::{Error, uncancelled};
-use base::types::Revision;
-use storage::{SizeUnit, Storage, free_bytes, off_thread};
-use store::mvcc::Head;
+use orrery_storage::{SizeUnit, Storage, free_bytes, off_thread};
+use orrery_tables::mvcc::Head;
+use orrery_types::Revision;
 
 /// The file size divided by this is the allowance for RocksDB tombstones that are rewritten.
 const TOMBSTONE_DIVISOR: u64 = 16;
@@ -143,7 +143,7 @@ impl Quota {
 }
 
 /// Returns whether the live rows take at most `capacity` bytes uncompressed.
-fn rows_fit(storage: &Storage, mut capacity: u64) -> Result<bool, storage::Error> {
+fn rows_fit(storage: &Storage, mut capacity: u64) -> Result<bool, orrery_storage::Error> {
     let snapshot = storage.snapshot();
     for chunk in snapshot.export() {
         let Some(rest) = capacity.checked_sub(chunk?.len() as u64) else { return Ok(false) };

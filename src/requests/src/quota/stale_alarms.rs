@@ -3,9 +3,9 @@
 use tracing::{info, warn};
 
 use super::Quota;
-use base::proto::etcdserverpb::alarm_request::AlarmAction;
-use raft::Raft;
-use store::membership::Members;
+use orrery_proto::etcdserverpb::alarm_request::AlarmAction;
+use orrery_raft::Raft;
+use orrery_tables::membership::Members;
 
 impl Quota {
     /// Deactivates the alarms of removed members, if this member is the leader. Uses the same

@@ -11,9 +11,9 @@ use std::{
 use tokio::time::Instant;
 
 use super::{priority::Priority, token_bucket::TokenBucket};
-use base::{
-    proto::throughput::{Budgets, Container},
+use orrery_proto::{
     rate_limit::HEARTBEAT_RATE,
+    throughput::{Budgets, Container},
 };
 
 /// Minimum rate of a small allowance in RU/s: enough for the leader elections of 80 controllers.

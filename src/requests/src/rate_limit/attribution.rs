@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::tenants::Payers;
-use base::rate_limit::cost::{self, OpCost, REPLACE, Units};
-use storage::metering::Work;
+use orrery_proto::rate_limit::cost::{self, OpCost, REPLACE, Units};
+use orrery_storage::metering::Work;
 
 /// Cost of each kind of [`Work`] in hundredths of an RU, from its CPU time relative to a get.
 const SCAN: u64 = 200;

@@ -22,8 +22,8 @@ use super::{
     tenants::Payers,
 };
 use crate::Error;
-use base::rate_limit::cost::{ONE, OpCost, REPLACE, Units};
-use storage::metering::Meter;
+use orrery_proto::rate_limit::cost::{ONE, OpCost, REPLACE, Units};
+use orrery_storage::metering::Meter;
 
 /// Maximum cost of a small request: 50 RU. A 4 KiB update costs 36 RU.
 const SMALL_COST: Units = Units(5000);

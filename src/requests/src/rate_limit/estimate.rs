@@ -3,15 +3,15 @@
 use prost::Message;
 
 use super::priority::{self, Priority};
-use base::{
-    proto::etcdserverpb::{
+use orrery_proto::{
+    etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
         LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
         TxnRequest, WatchCreateRequest, request_op::Request,
     },
     rate_limit::cost::{self, ONE, OpCost, Units},
 };
-use store::{migration::KeyedRequest, mvcc::txn::is_read_only};
+use orrery_tables::{migration::KeyedRequest, mvcc::txn::is_read_only};
 
 /// Cost of replicating a command, in hundredths of an RU: a fixed part and a part per KiB.
 const COMMAND: u64 = 290;

@@ -7,17 +7,17 @@ use tokio::time::sleep;
 
 use super::RateLimiter;
 use crate::{Error, Freshness, leadership::leader_ticker};
-use base::{
-    proto::throughput::{BudgetsSet, Limit, LimitUsage},
-    types::Format,
+use orrery_proto::{
+    Format,
+    throughput::{BudgetsSet, Limit, LimitUsage},
 };
-use state_machine::{
+use orrery_state_machine::{
     View,
     prefix_quota::{self, Write},
     rate_limit,
 };
-use storage::off_thread;
-use store::migration::KeyedRequest;
+use orrery_storage::off_thread;
+use orrery_tables::migration::KeyedRequest;
 
 /// Interval between attempts to make quotas set by an earlier release exact.
 const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,7 +100,10 @@ impl RateLimiter {
 }
 
 /// Returns the usage under each quota's prefix. Empty if usage has not been counted.
-pub(super) fn quota_usage(view: &View, budgets: &BudgetsSet) -> Result<Vec<Limit>, storage::Error> {
+pub(super) fn quota_usage(
+    view: &View,
+    budgets: &BudgetsSet,
+) -> Result<Vec<Limit>, orrery_storage::Error> {
     let usage = prefix_quota::load(view.keys().snapshot(), view.keys().revision(), budgets)?;
     let pairs = budgets.limits().iter().zip(usage.unwrap_or_default().prefixes);
     Ok(pairs

@@ -4,14 +4,14 @@
 
 use prost::Message;
 
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, TxnRequest,
     compare::{CompareResult, CompareTarget, TargetUnion},
     range_request::SortTarget,
     request_op::Request,
 };
-use state_machine::COMPACTION_KEY;
-use store::migration::KeyedRequest;
+use orrery_state_machine::COMPACTION_KEY;
+use orrery_tables::migration::KeyedRequest;
 
 /// Maximum size of a heartbeat or election request, or of the value that it reads. A Lease object
 /// is about 600 bytes, or 2,000 with KMS encryption.
@@ -126,7 +126,7 @@ fn for_key(key: &[u8], adds_no_key: bool) -> Priority {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::{DeleteRangeRequest, RequestOp};
+    use orrery_proto::etcdserverpb::{DeleteRangeRequest, RequestOp};
 
     const NODE: &str = "/a/b/leases/kube-node-lease/a";
 

@@ -7,7 +7,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use base::proto::throughput::{Budgets, Container, TenantUsage};
+use orrery_proto::throughput::{Budgets, Container, TenantUsage};
 
 /// Unused provisioned budget accumulates as burst credit for this many seconds, and may be spent at
 /// up to [`BURST_MAX`] extra RU/s. Both values match Cosmos DB.

@@ -13,11 +13,11 @@ use super::{
     estimate::{METHODS, Method},
     token_bucket::TokenBucket,
 };
-use base::{
-    proto::throughput::{MinuteOfUsage, TenantUsage},
+use orrery_proto::{
     rate_limit::cost::Units,
-    telemetry::{METRICS, TenantMetrics},
+    throughput::{MinuteOfUsage, TenantUsage},
 };
+use orrery_telemetry::{METRICS, TenantMetrics};
 
 const HISTORY_MINUTES: usize = 60;
 

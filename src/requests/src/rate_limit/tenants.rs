@@ -6,13 +6,13 @@ use std::{
 };
 
 use super::tenant::Tenant;
-use base::{
-    proto::throughput::{Budgets, Container},
+use orrery_proto::{
     rate_limit::{DEFAULT_CONTAINER, SYSTEM_DATABASE},
-    types::KeyRange,
+    throughput::{Budgets, Container},
 };
-use state_machine::rate_limit::segments;
-use storage::metering::Segments;
+use orrery_state_machine::rate_limit::segments;
+use orrery_storage::metering::Segments;
+use orrery_types::KeyRange;
 
 const ADMINS: &str = "admins";
 const HEARTBEATS: &str = "heartbeats";

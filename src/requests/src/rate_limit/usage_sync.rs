@@ -15,11 +15,9 @@ use super::{
     tenants::Tenants,
 };
 use crate::peer_rpc::request;
-use base::{
-    proto::throughput::{TenantUsage, UsageRequest},
-    types::MemberId,
-};
-use store::membership::Role;
+use orrery_proto::throughput::{TenantUsage, UsageRequest};
+use orrery_tables::membership::Role;
+use orrery_types::MemberId;
 
 /// Interval between polls.
 const SYNC_INTERVAL: Duration = Duration::from_millis(250);

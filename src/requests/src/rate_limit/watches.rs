@@ -16,13 +16,13 @@ use super::{
     priority::Priority,
     tenants::Payers,
 };
-use base::{
-    proto::etcdserverpb::WatchResponse,
+use orrery_proto::{
+    etcdserverpb::WatchResponse,
     rate_limit::cost::{self, ONE, OpCost},
-    types::KeyRange,
 };
-use storage::metering::Meter;
-use watch_hub::{Metering, ReplayPermit};
+use orrery_storage::metering::Meter;
+use orrery_types::KeyRange;
+use orrery_watch_hub::{Metering, ReplayPermit};
 
 /// Maximum lag in revisions at which a watcher still bypasses the queue. Covers lock waiters and
 /// watchers that have just reconnected.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::read::staleness::StalenessBound;
-use base::types::Level;
+use orrery_types::Level;
 
 /// A consistency level, with its staleness bound if it has one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

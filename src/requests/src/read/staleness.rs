@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use base::sync::watch;
+use orrery_concurrency::watch;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep_until},

@@ -8,12 +8,10 @@ use crate::{
     read::{Freshness, Reader},
     version::cancel_downgrade,
 };
-use base::{
-    proto::command::{DowngradeSet, command::Operation},
-    types::Version,
-};
-use state_machine::Rejection;
-use store::membership::{self, Versions};
+use orrery_proto::command::{DowngradeSet, command::Operation};
+use orrery_state_machine::Rejection;
+use orrery_tables::membership::{self, Versions};
+use orrery_types::Version;
 
 /// Validates, enables and cancels downgrades. Cheap to clone.
 #[derive(Clone)]

@@ -14,15 +14,13 @@ use std::sync::Arc;
 use tracing::{info, warn};
 
 use crate::{Error, peer_rpc::versions::PeerVersions, proposal::Proposer};
-use base::{
-    proto::{
-        command::{FormatSet, command::Operation},
-        peer::{Versions, VersionsRequest},
-    },
-    sync::watch,
-    types::Format,
+use orrery_concurrency::watch;
+use orrery_proto::{
+    Format,
+    command::{FormatSet, command::Operation},
+    peer::{Versions, VersionsRequest},
 };
-use store::membership::Members;
+use orrery_tables::membership::Members;
 
 /// Upgrades the cluster's command format on demand. Cheap to clone.
 #[derive(Clone)]

@@ -9,9 +9,9 @@ use super::{
     raw::{RawConfig, urls},
     removed::{self, Successor},
 };
-use audit::chain::Destination;
-use backup::StoreConfig;
-use key_store::MasterKeys;
+use orrery_audit::chain::Destination;
+use orrery_backup::StoreConfig;
+use orrery_key_store::MasterKeys;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminConfig {

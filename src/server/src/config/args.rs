@@ -8,7 +8,7 @@ use super::{
     flags::{self, Effect},
     raw::{CONFIG_FILE, Origin, RawConfig},
 };
-use settings::number;
+use orrery_settings::number;
 
 /// The action requested by the command line.
 #[derive(Debug)]

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use super::{Error, Warning, raw::RawConfig};
-use base::duration;
-use node::auth;
+use orrery_input::duration;
+use orrery_requests::auth;
 
 /// Authentication settings.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,8 +3,9 @@
 use std::collections::HashSet;
 
 use super::{ClusterState, Discovery, Error, Url};
-use base::network::{PeerUrl, urls_equivalent};
-use store::membership::Role;
+use orrery_net::{PeerUrl, urls_equivalent};
+use orrery_proto::etcdserverpb::Member;
+use orrery_tables::membership::{Role, ids};
 
 /// The `--initial-cluster*` flags. Only relevant until the member has data.
 #[derive(Clone, Debug, PartialEq)]
@@ -16,8 +17,18 @@ pub struct InitialCluster {
 }
 
 impl InitialCluster {
+    /// Returns the members, with the IDs that etcd would assign.
+    pub fn with_ids(&self) -> Vec<Member> {
+        let members = self.members.iter().map(|(name, urls)| {
+            let peer_ur_ls: Vec<String> = urls.iter().map(ToString::to_string).collect();
+            let id = ids::member_id(&peer_ur_ls, &self.token, None);
+            Member { id: id.0, name: name.clone(), peer_ur_ls, ..Default::default() }
+        });
+        members.collect()
+    }
+
     /// Parses `name=url,name=url,...`.
-    pub(crate) fn parse(text: &str, state: ClusterState, token: String) -> Result<Self, Error> {
+    pub fn parse(text: &str, state: ClusterState, token: String) -> Result<Self, Error> {
         let mut members: Vec<(String, Vec<Url>)> = Vec::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, url) = part.split_once('=').unwrap_or((part, ""));

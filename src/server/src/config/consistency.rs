@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Error, ListenUrl, Url, Warning, raw::RawConfig};
-use node::{Consistency, StalenessBound};
-use settings::number::uint;
+use orrery_requests::{Consistency, StalenessBound};
+use orrery_settings::number::uint;
 
 const MEMBER: &str = "default-consistency";
 const LISTENERS: &str = "listen-consistency";

@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, fmt, path::PathBuf, time::Duration};
 
 use super::{ClusterState, Error, Url, raw::RawConfig};
-use base::tls;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Discovery {
@@ -34,7 +33,7 @@ pub struct Registry {
     pub keepalive_time: Duration,
     pub keepalive_timeout: Duration,
     /// Applies to the endpoints that use TLS.
-    pub tls: tls::DialTls,
+    pub tls: orrery_tls::DialTls,
     pub user: Option<User>,
 }
 
@@ -98,7 +97,7 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
     let secure = !settings.discovery_insecure_transport;
     let file = |flag| Some(PathBuf::from(raw.text(flag))).filter(|path| path.as_os_str() != "");
     let pair = match (file("discovery-cert"), file("discovery-key")) {
-        (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
+        (Some(cert), Some(key)) => Some(orrery_tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
             return Err(Error::PartialKeyPair {
@@ -113,9 +112,9 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
     // As in etcd's client, the flags determine whether an endpoint without a scheme uses TLS.
     let tls = secure || pair.is_some() || ca.is_some();
     let trust = match ca {
-        _ if settings.discovery_insecure_skip_tls_verify => tls::Trust::SkipVerify,
-        Some(path) => tls::Trust::File(path),
-        None => tls::Trust::System,
+        _ if settings.discovery_insecure_skip_tls_verify => orrery_tls::Trust::SkipVerify,
+        Some(path) => orrery_tls::Trust::File(path),
+        None => orrery_tls::Trust::System,
     };
     if endpoints.iter().any(|part| part.trim().is_empty()) {
         return Err(Error::EmptyDiscoveryEndpoint);
@@ -129,7 +128,7 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
         request_timeout: settings.discovery_request_timeout,
         keepalive_time: settings.discovery_keepalive_time,
         keepalive_timeout: settings.discovery_keepalive_timeout,
-        tls: tls::DialTls { cert: pair, trust, flags: FLAGS },
+        tls: orrery_tls::DialTls { cert: pair, trust, flags: FLAGS },
         user: (!name.is_empty()).then(|| User {
             name: name.to_owned(),
             password: raw.text("discovery-password").to_owned(),
@@ -137,8 +136,11 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
     })
 }
 
-const FLAGS: tls::DialFlags =
-    tls::DialFlags { cert: "discovery-cert", key: "discovery-key", trusted_ca: "discovery-cacert" };
+const FLAGS: orrery_tls::DialFlags = orrery_tls::DialFlags {
+    cert: "discovery-cert",
+    key: "discovery-key",
+    trusted_ca: "discovery-cacert",
+};
 
 /// Parses `http://host:port`, `https://host:port` or `host:port`.
 fn endpoint(text: &str, tls: bool) -> Result<Endpoint, Error> {
@@ -223,7 +225,7 @@ mod tests {
             &format!("{token}=https://b:2,http://a:1,a:1,[::1]:3"),
             &[("::1", 3, false), ("a", 1, false), ("a", 1, false), ("b", 2, true)],
         );
-        assert_eq!(registry.tls.trust, tls::Trust::System);
+        assert_eq!(registry.tls.trust, orrery_tls::Trust::System);
         assert_eq!(registry.user, None);
         let args = format!("{token}=a:1 --discovery-insecure-transport=false");
         check_endpoints(&args, &[("a", 1, true)]);
@@ -233,7 +235,7 @@ mod tests {
              --discovery-password=secret --discovery-insecure-skip-tls-verify"
         );
         let registry = check_endpoints(&args, &[("a", 1, true)]);
-        assert_eq!(registry.tls.trust, tls::Trust::SkipVerify);
+        assert_eq!(registry.tls.trust, orrery_tls::Trust::SkipVerify);
         assert!(!format!("{registry:?}").contains("secret"));
         let half = "KeyFile and CertFile must both be present[key: , cert: c]";
         rejects(&format!("{token}=a:1 --discovery-cert=c"), half);

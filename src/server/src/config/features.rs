@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use settings::number;
+use orrery_settings::number;
 
 /// Maturity of a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -114,7 +114,7 @@ const FLAG_ONLY: [&str; 3] = ["raft-read-timeout", "raft-write-timeout", "discov
 /// Fails if the file is unreadable, is not YAML, or has a value of the wrong type. The messages are
 /// those of etcd, which converts the YAML to JSON first.
 pub(crate) fn read(path: &str) -> Result<RawConfig, Error> {
-    let bytes = base::small_file::read(path).map_err(|error| Error::ReadFile {
+    let bytes = orrery_input::small_file::read(path).map_err(|error| Error::ReadFile {
         op: go_op(&error),
         path: path.into(),
         reason: go_message(&error),
@@ -300,7 +300,7 @@ fn read_value(
             format!("{json}ns")
         }
         // etcd rejects duration strings, but they are unambiguous.
-        (Kind::Duration, Value::Text(text)) if base::duration::parse(text).is_some() => {
+        (Kind::Duration, Value::Text(text)) if orrery_input::duration::parse(text).is_some() => {
             text.to_owned()
         }
         (_, Value::Text(text)) if super::value::in_bytes(flag, text).is_some() => text.to_owned(),

@@ -11,8 +11,8 @@ use Section::{
 };
 
 use super::removed::REMOVED;
-pub(crate) use settings::{Effect, Flag, Kind, Section};
-use settings::{Settings, flag};
+pub(crate) use orrery_settings::{Effect, Flag, Kind, Section};
+use orrery_settings::{Settings, flag};
 
 /// etcd's maximum `--election-timeout`, in milliseconds.
 pub(super) const ELECTION_MS_MAX: u64 = 50_000;

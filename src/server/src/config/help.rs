@@ -6,7 +6,7 @@ use super::{
     Features,
     flags::{self, Effect, Kind, Section},
 };
-use api::grpc::version::SERVER;
+use orrery_api::grpc::version::SERVER;
 
 pub const USAGE: &str = "\
 Usage:
@@ -126,7 +126,7 @@ pub(crate) fn help() -> String {
 }
 
 /// Describes the flags of `--help` for completions and man pages. The server has its own parser.
-pub(crate) fn arguments() -> impl Iterator<Item = clap::Arg> {
+pub fn arguments() -> impl Iterator<Item = clap::Arg> {
     let is_listed = |section| SECTIONS.iter().any(|(listed, _)| *listed == section);
     flags::all().filter(move |flag| is_listed(flag.section) && flag.name != "help").map(|flag| {
         let arg = clap::Arg::new(flag.name).long(flag.name).help(flag.help).value_name("VALUE");
@@ -140,7 +140,7 @@ pub(crate) fn arguments() -> impl Iterator<Item = clap::Arg> {
 
 /// Returns the version text in etcd's format. Tools parse the first line for the etcd version that
 /// Orrery is compatible with.
-pub(crate) fn version() -> String {
+pub fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -148,7 +148,7 @@ pub(crate) fn version() -> String {
     };
     format!(
         "etcd Version: {SERVER}\nGit SHA: orrery-{}\nGo Version: none\nGo OS/Arch: {}/{arch}\n",
-        base::version::full(),
+        orrery_cli::version::full(),
         std::env::consts::OS,
     )
 }

@@ -6,7 +6,7 @@ use super::{
     Error, ListenUrl, Listeners, Url,
     raw::{RawConfig, urls},
 };
-use api::grpc::MetricsLevel;
+use orrery_api::grpc::MetricsLevel;
 
 /// HTTP configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use chrono::DateTime;
 
 use super::{ClusterState, Error, InitialCluster, raw::RawConfig};
-use base::{network::PeerUrl, small_file};
-use member::admin::auto_bootstrap::MemberList;
+use orrery_input::small_file;
+use orrery_member::admin::auto_bootstrap::MemberList;
+use orrery_net::PeerUrl;
 
 /// Flags that define the initial cluster in another way.
 const CONFLICTS: [&str; 5] =

@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 
-use base::network::Proxies;
+use orrery_net::Proxies;
 
 /// Returns the configured proxies. As in Go, the upper-case name takes precedence and an empty
 /// value counts as unset. The variables are not flags, so they apply with a config file too.

@@ -9,7 +9,7 @@ use super::{
     removed::{self, REMOVED, Successor},
     url, value,
 };
-use settings::{Settings, number};
+use orrery_settings::{Settings, number};
 
 /// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use features::Gate::{
 };
 
 use super::features;
-use settings::{Effect, Kind, Section};
+use orrery_settings::{Effect, Kind, Section};
 
 /// The replacement of a removed flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(crate) enum Successor {
 }
 
 pub(crate) struct RemovedFlag {
-    pub(crate) flag: settings::Flag,
+    pub(crate) flag: orrery_settings::Flag,
     pub(crate) successor: Successor,
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn find(name: &str) -> Option<&'static RemovedFlag> {
 
 const fn removed(name: &'static str, kind: Kind, successor: Successor) -> RemovedFlag {
     let (section, effect) = (Section::Unsafe, Effect::Removed);
-    let flag = settings::Flag { name, section, kind, default: "", effect, help: "" };
+    let flag = orrery_settings::Flag { name, section, kind, default: "", effect, help: "" };
     RemovedFlag { flag, successor }
 }
 

@@ -1,7 +1,7 @@
 //! Settings for corruption checks and distributed tracing.
 
 use super::{Error, raw::RawConfig};
-use member::CorruptionConfig;
+use orrery_member::CorruptionConfig;
 
 const SAMPLING_RATE_MAX: i64 = 1_000_000;
 

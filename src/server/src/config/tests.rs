@@ -3,7 +3,7 @@
 mod labels;
 
 use super::*;
-use base::types::Timing;
+use orrery_types::Timing;
 use std::{ffi::OsString, time::Duration};
 
 fn read(arguments: &str) -> Result<(Config, Vec<Warning>), Error> {
@@ -113,9 +113,11 @@ fn parses_kubeadm_static_pod() {
     assert_eq!(config.clients.listen.len(), 2);
     assert_eq!(config.metrics_listen.len(), 1);
     assert_eq!(config.settings.watch_progress_notify_interval, Duration::from_secs(5));
-    let tls::Source::Files(files) = config.peers.tls else { panic!("{:?}", config.peers.tls) };
+    let orrery_tls::Source::Files(files) = config.peers.tls else {
+        panic!("{:?}", config.peers.tls)
+    };
     assert!(files.client_cert_auth);
-    assert_eq!(files.trust, tls::Trust::File("/pki/ca.crt".into()));
+    assert_eq!(files.trust, orrery_tls::Trust::File("/pki/ca.crt".into()));
 }
 
 #[test]
@@ -185,8 +187,8 @@ fn https_requires_certificate() {
         "ClientKeyFile and ClientCertFile must both be present or both absent: key: a.key, cert: ]",
     );
     let automatic = config(&format!("{https} --auto-tls --self-signed-cert-validity 3"));
-    let protocol = tls::Protocol::default();
-    assert_eq!(automatic.clients.tls, tls::Source::Automatic { years: 3, protocol });
+    let protocol = orrery_tls::Protocol::default();
+    assert_eq!(automatic.clients.tls, orrery_tls::Source::Automatic { years: 3, protocol });
     rejects(
         &format!("{https} --auto-tls --self-signed-cert-validity 0"),
         "selfSignedCertValidity is invalid,it should be greater than 0",
@@ -196,12 +198,12 @@ fn https_requires_certificate() {
 #[test]
 fn ignores_tls_files_without_https_listener() {
     let (config, warnings) = read("--cert-file a").unwrap();
-    assert_eq!(config.clients.tls, tls::Source::None);
+    assert_eq!(config.clients.tls, orrery_tls::Source::None);
     let plain = Warning::TlsUnused("--listen-client-urls http://localhost:2379".to_owned());
     assert_eq!(warnings, std::slice::from_ref(&plain));
     let args = "--auto-tls --cert-file a --key-file b --listen-metrics-urls https://127.0.0.1:0";
     let (config, warnings) = read(args).unwrap();
-    assert!(matches!(config.clients.tls, tls::Source::Files(_)));
+    assert!(matches!(config.clients.tls, orrery_tls::Source::Files(_)));
     assert_eq!(warnings, [Warning::AutoTlsUnused("auto-tls"), plain]);
 }
 
@@ -250,7 +252,7 @@ fn uri_flags_need_verified_certificates() {
         "--peer-cert-allowed-uri \"s://a/b/*\": wildcards are not supported; a URI also allows \
          all URIs below it",
     );
-    let tls::Source::Files(files) = config(&flags).peers.tls else { panic!("no TLS") };
+    let orrery_tls::Source::Files(files) = config(&flags).peers.tls else { panic!("no TLS") };
     assert!(!files.check_address);
 }
 
@@ -262,8 +264,8 @@ fn allowed_cn_and_hostname_conflict() {
         r#"AllowedCNs and AllowedHostnames are mutually exclusive (cns=["c" "d"], hostnames=["e"])"#,
     );
     let peers = config(&format!("{files} --peer-cert-allowed-cn c,d")).peers;
-    let tls::Source::Files(files) = peers.tls else { panic!("{:?}", peers.tls) };
-    assert_eq!(files.allowed, tls::AllowList::Names(vec!["c".to_owned(), "d".to_owned()]));
+    let orrery_tls::Source::Files(files) = peers.tls else { panic!("{:?}", peers.tls) };
+    assert_eq!(files.allowed, orrery_tls::AllowList::Names(vec!["c".to_owned(), "d".to_owned()]));
     assert!(files.check_address);
 }
 
@@ -396,7 +398,7 @@ fn conflict_errors_match_etcd() {
 
 #[test]
 fn parses_typed_settings() {
-    use base::telemetry::{Format, Level, Options, Output, Rotation};
+    use orrery_telemetry::{Format, Level, Options, Output, Rotation};
     let config = config(
         "--corrupt-check-time 1m --enable-log-rotation \
          --log-outputs=/var/log/a,stderr --log-format console --log-level WARN \

@@ -8,8 +8,8 @@ use super::{
     flags::{ELECTION_MS_MAX, TIMING_PRESETS},
     raw::RawConfig,
 };
-use base::types::Timing;
-use member::TimingPolicy;
+use orrery_member::TimingPolicy;
+use orrery_types::Timing;
 
 const HEARTBEAT: &str = "heartbeat-interval";
 const ELECTION: &str = "election-timeout";

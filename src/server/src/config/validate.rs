@@ -13,15 +13,12 @@ use super::{
     raw::{RawConfig, parse_urls, urls},
     services, timing,
 };
-use base::{
-    data_dir::{DataDir, has_etcd_data},
-    duration,
-    network::Proxies,
-    tls,
-};
-use member::auto_compaction::Retention;
-use settings::Settings;
-use store::membership::{Labels, Role};
+use orrery_data_dir::{DataDir, has_etcd_data};
+use orrery_input::duration;
+use orrery_member::auto_compaction::Retention;
+use orrery_net::Proxies;
+use orrery_settings::Settings;
+use orrery_tables::membership::{Labels, Role};
 
 /// Upper bound of `--max-request-bytes`, set by the size of one gRPC message and one log record.
 const REQUEST_BYTES_MAX: usize = 1 << 30;
@@ -83,7 +80,7 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
     let skipped = raw
         .list("cipher-suites")
         .into_iter()
-        .filter(|name| base::tls::Suites::is_unsupported(name));
+        .filter(|name| orrery_tls::Suites::is_unsupported(name));
     warnings.extend(skipped.map(Warning::SuiteSkipped));
     Ok((config, warnings))
 }
@@ -146,7 +143,7 @@ fn listeners(
     security::check_uris(raw, names, &tls)?;
     for listener in &listen {
         let url = &listener.url;
-        if url.tls && tls == tls::Source::None {
+        if url.tls && tls == orrery_tls::Source::None {
             return Err(no_certificate(names, url));
         }
         if !url.tls && security::is_requested(raw, names) {
@@ -179,10 +176,10 @@ fn extra_listeners(
 ) -> Result<Vec<ListenUrl>, Error> {
     let listen = listen_urls(raw, flag)?;
     match listen.iter().find(|listener| listener.url.tls) {
-        Some(_) if clients.tls == tls::Source::None && flag == METRICS => {
+        Some(_) if clients.tls == orrery_tls::Source::None && flag == METRICS => {
             Err(Error::NoMetricsCertificate)
         }
-        Some(listener) if clients.tls == tls::Source::None => {
+        Some(listener) if clients.tls == orrery_tls::Source::None => {
             Err(no_certificate(&CLIENTS, &listener.url))
         }
         _ => Ok(listen),
@@ -243,10 +240,10 @@ fn settings(raw: &RawConfig) -> Result<Settings, Error> {
             return Err(out_of_range(raw, flag, reason));
         }
     }
-    if storage::Format::from_number(settings.store_format).is_none() {
+    if orrery_storage::Format::from_number(settings.store_format).is_none() {
         return Err(out_of_range(raw, "store-format", "expected 1 or 2"));
     }
-    if (1..storage::MemoryBudget::MIN_BYTES).contains(&settings.memory_budget_bytes) {
+    if (1..orrery_storage::MemoryBudget::MIN_BYTES).contains(&settings.memory_budget_bytes) {
         let reason = "expected 0, or at least 33554432 (32 MiB)";
         return Err(out_of_range(raw, "memory-budget-bytes", reason));
     }

@@ -1,12 +1,12 @@
 //! Validates flag values with the rules and error messages of Go's `flag` package.
 
 use super::{Features, url};
-use base::{duration, region, size};
-use settings::{
+use orrery_input::{duration, size};
+use orrery_settings::{
     Flag, Kind,
     number::{ParseError, SYNTAX, bool, int, uint},
 };
-use store::membership::Role;
+use orrery_tables::membership::Role;
 
 /// Checks that `value` is valid for `kind`. The error is the reason.
 pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
@@ -32,8 +32,8 @@ pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
             None => Ok(()),
         },
         Kind::Gates => Features::parse(value).map(drop).map_err(|error| error.to_string()),
-        Kind::Label if value.is_empty() || region::is_valid_name(value) => Ok(()),
-        Kind::Label => Err(region::NAME_RULE.to_owned()),
+        Kind::Label if value.is_empty() || orrery_region_policy::is_valid_name(value) => Ok(()),
+        Kind::Label => Err(orrery_region_policy::NAME_RULE.to_owned()),
         Kind::Role => match Role::parse(value) {
             Some(_) => Ok(()),
             None => Err("expected voter, read or witness".to_owned()),

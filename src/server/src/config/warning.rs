@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::features::Gate;
-use base::telemetry::Level;
+use orrery_telemetry::Level;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {

@@ -18,7 +18,7 @@ mod walk;
 use std::collections::BTreeMap;
 
 use super::Error;
-use base::text_encoding;
+use orrery_input::text_encoding;
 use scalar::{Scalar, ScalarKind};
 
 /// A parsed document. Nodes live in a flat arena and refer to each other by index, so no operation

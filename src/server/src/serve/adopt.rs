@@ -16,21 +16,19 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-pub(super) use base::data_dir::is_adopted;
 pub(super) use etcd_files::{preserve_etcd_files, wal_dir};
+pub(super) use orrery_data_dir::is_adopted;
 
 use self::selection::Action;
 use super::peer_dialer::PeerDialer;
 use crate::config::Config;
-use base::{
-    data_dir::DataDir,
-    network::PeerUrl,
-    sync::watch,
-    types::{Identity, MemberId},
-};
-use etcd_format::{ClusterSpec, EtcdDataDir, Membership, Origin, Source};
-use raft::transport::{AdoptionVote, Claim, fetch_claim, serve_claim};
-use storage::{Format, Location, Storage, off_thread};
+use orrery_concurrency::watch;
+use orrery_data_dir::DataDir;
+use orrery_etcd_format::{ClusterSpec, EtcdDataDir, Membership, Origin, Source};
+use orrery_net::PeerUrl;
+use orrery_raft::transport::{AdoptionVote, Claim, fetch_claim, serve_claim};
+use orrery_storage::{Format, Location, Storage, off_thread};
+use orrery_types::{Identity, MemberId};
 
 /// Interval between polls of the other members.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -151,7 +149,7 @@ async fn import(
     let voters = members.iter().filter(|m| !m.is_learner).map(|m| MemberId(m.id));
     let spec = ClusterSpec {
         cluster: membership.identity.cluster,
-        membership: raft::initial_membership(voters),
+        membership: orrery_raft::initial_membership(voters),
         members,
         origin: Origin::Adoption { removed: membership.removed.clone() },
     };
@@ -159,9 +157,9 @@ async fn import(
     let keys = data_dir.keys().clone();
     let imported = off_thread(move || {
         // Remove the leftovers of an interrupted import.
-        base::fs::ignore_not_found(fs::remove_dir_all(&state))?;
+        orrery_fs::ignore_not_found(fs::remove_dir_all(&state))?;
         let storage = Storage::open_as(Location::WithKeys(&state, &keys), format)?;
-        etcd_format::restore(Source::DataDir(&etcd), &storage, None, &spec, &mut |_, _| ())
+        orrery_etcd_format::restore(Source::DataDir(&etcd), &storage, None, &spec, &mut |_, _| ())
     });
     let revision = imported.await.context("--adopt-etcd-data")?.revision.get();
     info!(revision, "adopted this member's etcd data");

@@ -9,19 +9,17 @@ use tracing::warn;
 
 use super::{adopt, lost_files, peer_dialer::PeerDialer, wal_dir::log_options};
 use crate::config::Config;
-use backup::BackupStore;
-use base::{
-    data_dir::{self, DataDir, Removal, Token},
-    encryption::Keyring,
-    network::PeerUrl,
-    proto::care::JoinRequest,
-    small_file::{GENERATE_ADVICE, SecretFile},
-    types::{Identity, MemberId},
-};
-use member::admin::{self, JoinPolicy, JoinToken, KeyFile};
-use raft_log::Log;
-use storage::{Format, Location, Storage};
-use store::membership::ids;
+use orrery_backup::BackupStore;
+use orrery_data_dir::{DataDir, Removal, Token};
+use orrery_encryption::Keyring;
+use orrery_input::small_file::{GENERATE_ADVICE, SecretFile};
+use orrery_member::admin::{self, JoinPolicy, JoinToken, KeyFile};
+use orrery_net::PeerUrl;
+use orrery_proto::care::JoinRequest;
+use orrery_raft_log::Log;
+use orrery_storage::{Format, Location, Storage};
+use orrery_tables::membership::ids;
+use orrery_types::{Identity, MemberId};
 
 /// Maximum number of quarantined copies. More than this points to a faulty disk.
 const QUARANTINES_MAX: usize = 3;
@@ -60,7 +58,7 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
         join_policy,
         listener_tls: super::exposure::listener_tls(config),
         data_dir: config.data_dir.clone(),
-        excluded_data: data_dir::excluded_data(&config.data_dir),
+        excluded_data: orrery_data_dir::excluded_data(&config.data_dir),
         key_files: Vec::from_iter(
             token_file.and_then(|path| KeyFile::new("--join-token-file", path)),
         ),
@@ -108,8 +106,11 @@ pub(super) fn request(config: &Config, id: MemberId) -> anyhow::Result<JoinReque
 
 /// Sets the data of a removed member aside, so that it joins as a new member.
 pub(super) fn set_aside_removed(config: &Config, removal: Removal) -> anyhow::Result<()> {
-    let path =
-        data_dir::set_aside_removed(&config.data_dir, adopt::wal_dir(config).as_deref(), removal)?;
+    let path = orrery_data_dir::set_aside_removed(
+        &config.data_dir,
+        adopt::wal_dir(config).as_deref(),
+        removal,
+    )?;
     let path = path.display();
     warn!(%path, aside = %path, "this member is wanted again; joining as a new member");
     Ok(())
@@ -143,12 +144,12 @@ fn can_rejoin(config: &Config) -> bool {
 pub(super) fn quarantine(config: &Config, reason: &str) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     ensure!(
-        data_dir::count_quarantined(dir) < QUARANTINES_MAX,
+        orrery_data_dir::count_quarantined(dir) < QUARANTINES_MAX,
         "--data-dir {}: {reason}; data was quarantined {QUARANTINES_MAX} times already: check the \
          disk and remove the damaged-* directories",
         dir.display()
     );
-    let path = data_dir::quarantine(dir, adopt::wal_dir(config).as_deref())?;
+    let path = orrery_data_dir::quarantine(dir, adopt::wal_dir(config).as_deref())?;
     let path = path.display();
     warn!(
         reason, what = reason, %path, aside = %path,
@@ -168,12 +169,14 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
     if let Some(reason) = data_dir.divergence() {
         return Some(reason);
     }
-    let has_log = !Log::is_absent(&raft_log::OsFs, &log_options(&data_dir));
+    let has_log = !Log::is_absent(&orrery_raft_log::OsFs, &log_options(&data_dir));
     let has_state = data_dir.state().exists();
     if data_dir.identity().is_none() {
         let log_files = adopt::wal_dir(config).and_then(|dir| fs::read_dir(dir).ok());
         let has_segments = |files: fs::ReadDir| {
-            files.flatten().any(|file| file.file_name().to_str().is_some_and(data_dir::is_segment))
+            files
+                .flatten()
+                .any(|file| file.file_name().to_str().is_some_and(orrery_data_dir::is_segment))
         };
         let has_log = log_files.into_iter().chain(fs::read_dir(data_dir.log())).any(has_segments);
         return (has_log || has_state && !data_dir.is_bootstrapping())
@@ -195,10 +198,10 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
         Err(error) => return error.is_corruption().then(|| error.to_string()),
     };
     if !has_log {
-        let needs_log = data_dir.has_started() || raft::needs_log(storage.durable());
+        let needs_log = data_dir.has_started() || orrery_raft::needs_log(storage.durable());
         return needs_log.then(|| "Raft log is missing".to_owned());
     }
-    match Log::open(Arc::new(raft_log::OsFs), log_options(&data_dir)) {
+    match Log::open(Arc::new(orrery_raft_log::OsFs), log_options(&data_dir)) {
         Err(error) if error.is_corruption() => Some(error.to_string()),
         Ok((log, _)) if matches!(log.can_replay_after(storage.durable()), Ok(false)) => {
             Some("the store is older than the Raft log".to_owned())

@@ -1,8 +1,8 @@
 //! Default read consistency, from the flags.
 
 use crate::config::Config;
-use api::grpc;
-use member::Node;
+use orrery_api::grpc;
+use orrery_member::Node;
 
 /// Returns the configured defaults and prepares the member to serve reads at those levels.
 pub(super) fn defaults(config: &Config, node: &Node) -> grpc::ReadDefaults {

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use crate::config::{Auth, AuthToken, Config};
-use base::tls;
-use member::admin::KeyFile;
-use node::auth::{Jwt, JwtError, JwtFiles, Options, TokenKind};
+use orrery_member::admin::KeyFile;
+use orrery_requests::auth::{Jwt, JwtError, JwtFiles, Options, TokenKind};
 
 /// Builds the authentication options from the flags, reading any JWT key files.
 pub(super) fn load(config: &Config) -> Result<Options, JwtError> {
@@ -19,8 +18,8 @@ pub(super) fn load(config: &Config) -> Result<Options, JwtError> {
         }
     };
     let by_certificate = match &config.clients.tls {
-        tls::Source::Files(files) => files.client_cert_auth,
-        tls::Source::None | tls::Source::Automatic { .. } => false,
+        orrery_tls::Source::Files(files) => files.client_cert_auth,
+        orrery_tls::Source::None | orrery_tls::Source::Automatic { .. } => false,
     };
     Ok(Options { tokens, bcrypt_cost, by_certificate })
 }

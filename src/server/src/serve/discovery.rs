@@ -10,8 +10,8 @@ use hickory_resolver::TokioResolver;
 use tracing::{info, warn};
 
 use crate::config::{Config, Discovery, Domain, InitialCluster, Registry};
+use orrery_tables::membership::ids;
 use registry::DiscoveryClient;
-use store::membership::ids;
 
 /// Discovers the initial cluster for a member without data. May wait indefinitely for the other
 /// members.

@@ -6,11 +6,9 @@ use tracing::{error, warn};
 
 use super::{member::Server, readmission::Successor};
 use crate::config::Config;
-use base::{
-    data_dir::{DataDir, Removal},
-    types::ClusterId,
-};
-use member::ExitReason;
+use orrery_data_dir::{DataDir, Removal};
+use orrery_member::ExitReason;
+use orrery_types::ClusterId;
 
 const REPLACE_MEMBER: &str = "remove the member and add it again with an empty data directory, or \
                               start it with --join";

@@ -1,11 +1,9 @@
 //! What a member's flags leave open, for `orrery status` and for joins.
 
 use crate::config::{Config, ListenUrl};
-use base::{
-    proto::diagnosis::Exposure,
-    tls::{self, Source, TlsInfo, Trust},
-};
-use member::admin::ListenerTls;
+use orrery_member::admin::ListenerTls;
+use orrery_proto::diagnosis::Exposure;
+use orrery_tls::{Source, TlsInfo, Trust};
 
 /// Returns all of the exposure but the state of authentication, which is replicated.
 pub(super) fn of(config: &Config) -> Exposure {
@@ -17,7 +15,9 @@ pub(super) fn of(config: &Config) -> Exposure {
         clients_unverified: !clients.is_some_and(has_ca),
         peers_without_tls: config.peers.listen.iter().any(is_plain),
         peers_unverified: !peers.is_some_and(has_ca),
-        clients_may_join: clients.zip(peers).is_some_and(|(c, p)| tls::clients_pass_as_peers(c, p)),
+        clients_may_join: clients
+            .zip(peers)
+            .is_some_and(|(c, p)| orrery_tls::clients_pass_as_peers(c, p)),
         is_auth_disabled: false,
     }
 }

@@ -1,7 +1,7 @@
 //! State of etcd's feature gates, for export as metrics.
 
 use crate::config::{Config, Gate, Stage};
-use web::Feature;
+use orrery_web::Feature;
 
 /// Returns all of etcd's feature gates, plus `AllAlpha` and `AllBeta`.
 pub(super) fn from_config(config: &Config) -> Vec<Feature> {

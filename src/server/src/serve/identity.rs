@@ -4,15 +4,13 @@
 use anyhow::Context;
 
 use super::{adopt, auto_rejoin, lost_files, peer_dialer::PeerDialer};
-use crate::config::{ClusterState, Config, InitialCluster};
-use base::{
-    data_dir::DataDir,
-    network::urls_equivalent,
-    proto::{command::ForceNewCluster, etcdserverpb::Member},
-    types::{Identity, MemberId},
-};
-use raft::{StartError, transport::ClusterInfo};
-use store::membership::{Role, ids};
+use crate::config::{ClusterState, Config};
+use orrery_data_dir::DataDir;
+use orrery_net::urls_equivalent;
+use orrery_proto::{command::ForceNewCluster, etcdserverpb::Member};
+use orrery_raft::{StartError, transport::ClusterInfo};
+use orrery_tables::membership::{Role, ids};
+use orrery_types::{Identity, MemberId};
 
 /// This member's identity, and the initial members to bootstrap with.
 pub(super) struct Bootstrap {
@@ -42,7 +40,7 @@ pub(super) async fn identify(
         };
         return Ok(Bootstrap { identity, members: Vec::new() });
     }
-    let members = initial_members(&config.initial);
+    let members = config.initial.with_ids();
     let own = members.iter().find(|member| member.name == config.name);
     if let Some(identity) = data_dir.identity() {
         // Resume a bootstrap that was interrupted.
@@ -87,16 +85,6 @@ pub(super) fn force_new_cluster(
     let cluster_id = identity.cluster.0;
     let request = ForceNewCluster { member, cluster_id, recovery, history_id: rand::random() };
     (config.settings.force_new_cluster || recovery.is_some()).then_some(request)
-}
-
-/// Returns the members of `--initial-cluster`, with the IDs that etcd would assign.
-pub(crate) fn initial_members(initial: &InitialCluster) -> Vec<Member> {
-    let members = initial.members.iter().map(|(name, urls)| {
-        let peer_ur_ls: Vec<String> = urls.iter().map(ToString::to_string).collect();
-        let id = ids::member_id(&peer_ur_ls, &initial.token, None);
-        Member { id: id.0, name: name.clone(), peer_ur_ls, ..Default::default() }
-    });
-    members.collect()
 }
 
 /// Fails if this member has already run in the cluster: it has lost its data, including its votes,

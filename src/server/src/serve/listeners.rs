@@ -5,13 +5,13 @@ use std::sync::Arc;
 use axum::Router;
 
 use crate::config::{Config, Url};
-use api::{
+use orrery_api::{
     grpc::{GrpcRoutes, ListenerDefault},
     http::ListenerServices,
 };
-use base::telemetry::Level;
-use member::Node;
-use web::{Access, AllowList, DebugRoutes};
+use orrery_member::Node;
+use orrery_telemetry::Level;
+use orrery_web::{Access, AllowList, DebugRoutes};
 
 /// The flag that configured a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(super) struct ClientServices<'a> {
     pub(super) config: &'a Config,
     pub(super) node: &'a Node,
     pub(super) services: GrpcRoutes,
-    pub(super) metrics: Arc<web::Metrics>,
+    pub(super) metrics: Arc<orrery_web::Metrics>,
 }
 
 impl ClientServices<'_> {
@@ -40,7 +40,7 @@ impl ClientServices<'_> {
         url: &Url,
         is_secure: bool,
     ) -> ListenerServices {
-        let empty = web::empty_router;
+        let empty = orrery_web::empty_router;
         let services = match self.config.consistency.for_listener(url) {
             Some(default) => self.services.clone().with_default(ListenerDefault(default)),
             None => self.services.clone(),
@@ -53,7 +53,7 @@ impl ClientServices<'_> {
             ListenerKind::Clients => ListenerServices { grpc: services, http: empty() },
             ListenerKind::Http => ListenerServices { grpc: empty().into(), http: router() },
             ListenerKind::Metrics => {
-                let router = web::metrics_router(self.node, self.metrics.clone());
+                let router = orrery_web::metrics_router(self.node, self.metrics.clone());
                 ListenerServices { grpc: empty().into(), http: router.merge(empty()) }
             }
         }
@@ -65,7 +65,7 @@ impl ClientServices<'_> {
             origins: AllowList::new(flags.cors.iter().cloned()),
             hosts: AllowList::new(flags.host_whitelist.iter().cloned()),
         };
-        let options = web::Options {
+        let options = orrery_web::Options {
             access: if is_secure { access.with_any_host() } else { access },
             debug: if self.config.log.level == Level::Debug {
                 DebugRoutes::All
@@ -78,6 +78,6 @@ impl ClientServices<'_> {
                 .gateway
                 .then(|| self.node.settings.message_bytes_max()),
         };
-        web::router(self.node, services, self.metrics.clone(), options)
+        orrery_web::router(self.node, services, self.metrics.clone(), options)
     }
 }

@@ -7,9 +7,9 @@ use anyhow::ensure;
 
 use super::{adopt, wal_dir};
 use crate::config::Config;
-use base::data_dir::{DataDir, former_data, has_former_data, member_dir};
-use raft::StartError;
-use raft_log::{Log, OsFs};
+use orrery_data_dir::{DataDir, former_data, has_former_data, member_dir};
+use orrery_raft::StartError;
+use orrery_raft_log::{Log, OsFs};
 
 /// Fails if `--wal-dir` has files although the data directory has no member. It runs before that
 /// directory is created, which may be on a volume that is not mounted yet.
@@ -30,7 +30,7 @@ pub(super) fn check_wal_dir(config: &Config) -> anyhow::Result<()> {
 
 /// Returns whether the member has had a store, and it is gone.
 pub(super) fn is_store_lost(data_dir: &DataDir) -> bool {
-    data_dir.needs_store() && !storage::exists(&data_dir.state())
+    data_dir.needs_store() && !orrery_storage::exists(&data_dir.state())
 }
 
 /// Fails if a member lacks the store or the log that it has had. `--force-new-cluster` continues

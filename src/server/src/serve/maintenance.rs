@@ -3,9 +3,9 @@
 use futures::{FutureExt, future::BoxFuture};
 
 use crate::config::Config;
-use base::data_dir::DataDir;
-use member::{Node, auto_compaction};
-use node::Role;
+use orrery_data_dir::DataDir;
+use orrery_member::{Node, auto_compaction};
+use orrery_requests::Role;
 
 /// Returns the enabled tasks. Each runs until it finishes or is dropped.
 pub(super) fn tasks(config: &Config, node: &Node, dir: &DataDir) -> Vec<BoxFuture<'static, ()>> {

@@ -21,18 +21,15 @@ use super::{
     watchdog::{Phase, Watchdog},
 };
 use crate::config::{self, Config, Location, MembersConfig};
-use api::grpc;
-use base::{
-    data_dir::{self, DataDir},
-    network::{Network, PeerUrl, ProxyNetwork, Tls as PeerTransport, TunedSockets},
-    proto::region::Recovery,
-    tls::{ClientTls, ServerTls},
-    types::Format,
-};
-use member::{AdvertisedUrls, ExitReason, Options, RunningNode, admin};
-use node::auth::Options as Credentials;
-use raft::{Formats, Threads, Workers};
-use raft_log::{FileSystem, PinnedFs, StallFs};
+use orrery_api::grpc;
+use orrery_data_dir::DataDir;
+use orrery_member::{AdvertisedUrls, ExitReason, Options, RunningNode, admin};
+use orrery_net::{Network, PeerUrl, ProxyNetwork, Tls as PeerTransport, TunedSockets};
+use orrery_proto::{Format, region::Recovery};
+use orrery_raft::{Formats, Threads, Workers};
+use orrery_raft_log::{FileSystem, PinnedFs, StallFs};
+use orrery_requests::auth::Options as Credentials;
+use orrery_tls::{ClientTls, ServerTls};
 
 /// Time for requests in flight after the member has stopped on its own.
 const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(250);
@@ -110,8 +107,11 @@ pub(super) async fn start(
         Some(tracing) => services.traced(tracing.sampling_rate),
         None => services,
     };
-    let metrics =
-        Arc::new(web::Metrics::new(node.identity, &features::from_config(&config), registry));
+    let metrics = Arc::new(orrery_web::Metrics::new(
+        node.identity,
+        &features::from_config(&config),
+        registry,
+    ));
     metrics.observe_defrags(&node.quota);
     let leader = node.status.leader();
     let leader_changes = {
@@ -158,7 +158,7 @@ impl Server {
     }
 
     /// Persists that the member must restart as a single-member cluster.
-    pub(super) fn begin_recovery(&self, recovery: Recovery) -> Result<(), data_dir::Error> {
+    pub(super) fn begin_recovery(&self, recovery: Recovery) -> Result<(), orrery_data_dir::Error> {
         self.data_dir.begin_recovery(recovery)
     }
 
@@ -188,7 +188,7 @@ impl Server {
         self,
         config: &Config,
         members: &MembersConfig,
-    ) -> anyhow::Result<data_dir::Removal> {
+    ) -> anyhow::Result<orrery_data_dir::Removal> {
         let Server { member, mut data_dir, dialer, client_tls, listeners, shutdown } = self;
         // `close` may have timed out, and the ports are needed again.
         shutdown.cancel();
@@ -285,7 +285,7 @@ fn options(
         had_store: data_dir.needs_store(),
         is_log_converted: data_dir.is_newly_converted(),
         workers: Workers::Threads(threads),
-        clocks: Arc::new(raft::SystemClocks),
+        clocks: Arc::new(orrery_raft::SystemClocks),
         network: dialer.network,
         peer_tls: dialer.tls,
         peer_listen: urls.collect::<Result<_, _>>().context("--listen-peer-urls")?,
@@ -301,7 +301,7 @@ fn log_files(config: &Config, data_dir: &DataDir) -> anyhow::Result<Arc<dyn File
     let files = PinnedFs::new(&log_options(data_dir));
     let files = files.with_context(|| data_dir.log().display().to_string())?;
     let files: Arc<dyn FileSystem> = match config.settings.unsafe_no_fsync {
-        true => Arc::new(raft_log::NoSyncFs(files)),
+        true => Arc::new(orrery_raft_log::NoSyncFs(files)),
         false => Arc::new(files),
     };
     Ok(match config.settings.unsafe_disk_faults {
@@ -322,7 +322,10 @@ fn formats(data_dir: &DataDir) -> Formats {
 }
 
 /// Collects the peer URLs that the flags give for this member and the others.
-fn advertised(config: &Config, data_dir: &DataDir) -> Result<AdvertisedUrls, data_dir::Error> {
+fn advertised(
+    config: &Config,
+    data_dir: &DataDir,
+) -> Result<AdvertisedUrls, orrery_data_dir::Error> {
     let strings = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
     let urls: Vec<String> = match config.peer_urls_are_set {
         true => strings(&config.peers.advertise),

@@ -8,12 +8,10 @@ use futures::future::join_all;
 
 use super::{adopt, member::dialer, tls};
 use crate::config::{ClusterState, Config, MembersConfig, Restore};
-use base::{
-    data_dir::{self, DataDir},
-    small_file::{GENERATE_ADVICE, SecretFile},
-};
-use key_store::MasterKeys;
-use raft::transport::{PeerState, fetch_state};
+use orrery_data_dir::DataDir;
+use orrery_input::small_file::{GENERATE_ADVICE, SecretFile};
+use orrery_key_store::MasterKeys;
+use orrery_raft::transport::{PeerState, fetch_state};
 
 /// Rejects the weak keys of a member that is about to bootstrap a cluster from its flags.
 ///
@@ -54,9 +52,9 @@ pub(super) async fn master_keys(config: &Config, data_dir: &DataDir) -> MasterKe
 fn may_replace(config: &Config) -> bool {
     let dir = &config.data_dir;
     let is_adopting = adopt::is_adopted(dir)
-        || config.settings.adopt_etcd_data && etcd_format::find(dir).is_some();
+        || config.settings.adopt_etcd_data && orrery_etcd_format::find(dir).is_some();
     let joins = config.admin.joins() || config.initial.state == ClusterState::Existing;
-    data_dir::has_former_data(dir) || joins && !is_adopting
+    orrery_data_dir::has_former_data(dir) || joins && !is_adopting
 }
 
 fn is_restoring(members: &MembersConfig) -> bool {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use base::network::{Network, PeerUrl, Tls, UrlError};
-use raft::transport::{ClusterInfo, fetch_members};
+use orrery_net::{Network, PeerUrl, Tls, UrlError};
+use orrery_raft::transport::{ClusterInfo, fetch_members};
 
 /// Network and TLS settings for connecting to peers.
 #[derive(Clone)]

@@ -15,11 +15,9 @@ use tracing::{info, warn};
 
 use super::listeners::{ClientServices, ListenerKind};
 use crate::config::{Address, Config, ListenUrl, Location, Url};
-use api::http::{self, ConnectionLimiter, Listener, ServiceSet, TlsSource};
-use base::{
-    network::{listen, remove_stale_socket},
-    tls::{ServerTls, Source},
-};
+use orrery_api::http::{self, ConnectionLimiter, Listener, ServiceSet, TlsSource};
+use orrery_net::{listen, remove_stale_socket};
+use orrery_tls::{ServerTls, Source};
 
 /// Accept backlog. The kernel caps it at the system maximum.
 const BACKLOG: u32 = i32::MAX as u32;
@@ -173,7 +171,7 @@ async fn socket(address: &Address, reuse_port: bool) -> std::io::Result<Listener
             remove_stale_socket(path).await?;
             let socket = UnixSocket::new_stream()?;
             socket.bind(path)?;
-            base::permissions::unrestrict(path)?;
+            orrery_fs::permissions::unrestrict(path)?;
             Listener::Unix(socket.listen(BACKLOG)?)
         }
     })

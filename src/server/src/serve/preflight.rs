@@ -5,13 +5,10 @@ use tracing::warn;
 
 use super::{adopt, auto_rejoin, credentials, new_secrets, unlock};
 use crate::config::{Address, Config, MembersConfig};
-use base::{
-    data_dir::DataDir,
-    network,
-    tls::{self, ClientTls, ServerTls},
-};
-use member::admin;
-use node::auth::Options as Credentials;
+use orrery_data_dir::DataDir;
+use orrery_member::admin;
+use orrery_requests::auth::Options as Credentials;
+use orrery_tls::{ClientTls, ServerTls};
 
 /// Returns the settings for tokens and passwords, which the check has to load.
 ///
@@ -19,7 +16,7 @@ use node::auth::Options as Credentials;
 /// Fails with the first problem, which names its flag.
 pub(super) fn check(config: &Config) -> Result<Credentials> {
     let dir = &config.data_dir;
-    let has_etcd_data = config.settings.adopt_etcd_data && etcd_format::find(dir).is_some();
+    let has_etcd_data = config.settings.adopt_etcd_data && orrery_etcd_format::find(dir).is_some();
     if !DataDir::holds_member(dir)
         && !has_etcd_data
         && !adopt::is_adopted(dir)
@@ -69,13 +66,13 @@ fn log_warnings(config: &Config, options: &admin::Options) {
 
 /// Loads the TLS files before anything is written, so that a wrong path leaves no data directory
 /// behind.
-fn check_files(config: &Config) -> Result<(), tls::Error> {
+fn check_files(config: &Config) -> Result<(), orrery_tls::Error> {
     for listeners in [&config.clients, &config.peers] {
-        if let tls::Source::Files(files) = &listeners.tls {
+        if let orrery_tls::Source::Files(files) = &listeners.tls {
             ServerTls::load(files, &[])?;
         }
     }
-    if let tls::Source::Files(files) = &config.peers.tls {
+    if let orrery_tls::Source::Files(files) = &config.peers.tls {
         ClientTls::load(files, &[])?;
     }
     Ok(())
@@ -95,7 +92,7 @@ fn check_ports(config: &Config) -> Result<()> {
             if let Address::Tcp(address) = listen.address
                 && !config.settings.socket_reuse_port
             {
-                network::listen(address, false)
+                orrery_net::listen(address, false)
                     .with_context(|| format!("{flag}={}: cannot listen", listen.url))?;
             }
         }

@@ -13,12 +13,10 @@ use super::{
     peer_dialer::PeerDialer,
 };
 use crate::config::Config;
-use base::{
-    data_dir::{DataDir, Removal},
-    proto::etcdserverpb::Member,
-    types::{Identity, MemberId},
-};
-use raft::transport::ClusterInfo;
+use orrery_data_dir::{DataDir, Removal};
+use orrery_proto::etcdserverpb::Member;
+use orrery_raft::transport::ClusterInfo;
+use orrery_types::{Identity, MemberId};
 
 /// A member that has been removed.
 #[derive(Clone, Copy)]

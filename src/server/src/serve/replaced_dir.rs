@@ -6,11 +6,8 @@
 
 use serde_json::Map;
 
-use base::{
-    data_dir::{DataDir, DirState},
-    dependency::output::flush_all,
-    telemetry,
-};
+use orrery_concurrency::dependency::output::flush_all;
+use orrery_data_dir::{DataDir, DirState};
 
 /// Returns a function that tells whether `data_dir` still has this member's files. It ends the
 /// process if the directory has those of another.
@@ -25,7 +22,7 @@ pub(super) fn intact_check(data_dir: &DataDir) -> impl Fn() -> bool + Send + Syn
 
 fn exit() -> ! {
     let message = "the data directory was replaced while the member ran; exiting without writing";
-    telemetry::log_always("fatal", message, &Map::new());
+    orrery_telemetry::log_always("fatal", message, &Map::new());
     flush_all();
     // An ordinary exit flushes the store, whose files may have been overwritten in place.
     signal_hook::low_level::exit(1)

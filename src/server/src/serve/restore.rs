@@ -5,17 +5,18 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context, anyhow, bail, ensure};
 use tracing::{info, warn};
 
-use crate::{
-    cluster_restore::ClusterRestore,
-    config::{Config, MembersConfig, Restore},
+use crate::config::{Config, MembersConfig, Restore};
+use orrery_backup::{BackupStore, BackupTimeline, History};
+use orrery_data_dir::DataDir;
+use orrery_etcd_format::{ClusterSpec, Origin};
+use orrery_member::admin::auto_bootstrap::NewCluster;
+use orrery_restore::{
+    ClusterRestore,
     point_in_time::{Fallback, PointInTime},
 };
-use backup::{BackupStore, BackupTimeline, History};
-use base::{data_dir::DataDir, types::MemberId};
-use etcd_format::{ClusterSpec, Origin};
-use member::admin::auto_bootstrap::NewCluster;
-use state_machine::REVISION_BUMP;
-use storage::{Format, Location, Storage};
+use orrery_state_machine::REVISION_BUMP;
+use orrery_storage::{Format, Location, Storage};
+use orrery_types::MemberId;
 
 /// The backup stores of a member.
 #[derive(Clone, Copy)]
@@ -142,7 +143,7 @@ pub(super) async fn run(
     let spec = ClusterSpec {
         cluster: cluster.id,
         members: cluster.members.clone(),
-        membership: raft::initial_membership(cluster.members.iter().map(|m| MemberId(m.id))),
+        membership: orrery_raft::initial_membership(cluster.members.iter().map(|m| MemberId(m.id))),
         origin: Origin::Restore { unix_ms: u64::try_from(now).unwrap_or(0) },
     };
     let result = restore.finish(&storage, spec).await.map_err(|error| anyhow!(error.message))?;

@@ -11,11 +11,9 @@ use tracing::{info, warn};
 
 use super::{new_secrets, tls, waiting::serve_probes, watchdog::Watchdog};
 use crate::config::Config;
-use base::{
-    data_dir::{DataDir, locate},
-    sync::watch,
-};
-use key_store::KeyStore;
+use orrery_concurrency::watch;
+use orrery_data_dir::{DataDir, locate};
+use orrery_key_store::KeyStore;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 

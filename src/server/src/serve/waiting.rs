@@ -9,22 +9,18 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
 use super::{auto_rejoin, peer_dialer::PeerDialer, ports::Ports, restore, systemd};
-use crate::{
-    cluster_restore::ClusterRestore,
-    config::{Config, MembersConfig},
-};
-use backup::BackupStore;
-use base::{
-    data_dir::{DataDir, Removal},
-    network::PeerUrl,
-    sync::watch,
-    tls::ServerTls,
-    types::MemberId,
-};
-use member::admin::auto_bootstrap::{
+use crate::config::{Config, MembersConfig};
+use orrery_backup::BackupStore;
+use orrery_concurrency::watch;
+use orrery_data_dir::{DataDir, Removal};
+use orrery_member::admin::auto_bootstrap::{
     DataSource, Host, MemberList, NewCluster, Outcome, WaitingMember,
 };
-use store::membership::ids;
+use orrery_net::PeerUrl;
+use orrery_restore::ClusterRestore;
+use orrery_tables::membership::ids;
+use orrery_tls::ServerTls;
+use orrery_types::MemberId;
 
 /// The settings and connections that a waiting member uses.
 pub(super) struct Waiting<'a> {
@@ -110,7 +106,7 @@ pub(super) async fn serve_probes<T>(
     work: impl Future<Output = T>,
 ) -> anyhow::Result<T> {
     let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
-    let (ports, router) = (Ports::bind(config).await?, web::waiting_router(reason.clone()));
+    let (ports, router) = (Ports::bind(config).await?, orrery_web::waiting_router(reason.clone()));
     ports.serve_probes((config, &router), tls, &listeners, &shutdown);
     let guard = shutdown.drop_guard();
     let result = tokio::select! {

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use base::data_dir::{
+use orrery_data_dir::{
     DataDir, ETCD_WAL_DIR, LOG_DIR, LOST_AND_FOUND, RELEASE_GUARD, WAL_OWNER_FILE, is_quarantined,
 };
 
@@ -54,7 +54,7 @@ fn prepare_at(log: &Path, wal_dir: Option<&Path>, owner: &str) -> anyhow::Result
                 return Ok(());
             }
             // It moves with the other files, and shows whose they are.
-            base::fs::write_atomic(&log.join(WAL_OWNER_FILE), owner, 0o600)?;
+            orrery_fs::write_atomic(&log.join(WAL_OWNER_FILE), owner, 0o600)?;
             bail!(
                 "--wal-dir {}: the log is in {}; stop the member and move its files there",
                 wal_dir.display(),
@@ -130,11 +130,11 @@ fn check_owner(target: &Path, owner: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the options for opening the Raft log of `data_dir`.
-pub(super) fn log_options(data_dir: &DataDir) -> raft_log::Options {
-    let segment_bytes = storage::SizeUnit::for_dir(&data_dir.log()).times(2);
-    let options = raft_log::Options::new(data_dir.log(), segment_bytes, LOG_CACHE_BYTES);
+pub(super) fn log_options(data_dir: &DataDir) -> orrery_raft_log::Options {
+    let segment_bytes = orrery_storage::SizeUnit::for_dir(&data_dir.log()).times(2);
+    let options = orrery_raft_log::Options::new(data_dir.log(), segment_bytes, LOG_CACHE_BYTES);
     let marker_dir = Some(data_dir.member().to_owned());
-    raft_log::Options { keys: data_dir.keys().clone(), marker_dir, ..options }
+    orrery_raft_log::Options { keys: data_dir.keys().clone(), marker_dir, ..options }
 }
 
 #[cfg(test)]

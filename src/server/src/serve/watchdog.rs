@@ -15,10 +15,9 @@ use tokio::{
 };
 use tracing::warn;
 
-use base::{
+use orrery_concurrency::{
     dependency::{self, output::flush_all},
-    sync::watch,
-    telemetry,
+    watch,
 };
 
 /// Time from a signal to the forced exit. It covers a leadership transfer and the 7 s for requests
@@ -144,7 +143,7 @@ fn force_exit(reason: &ForcedExit, phase: Phase) -> ! {
             let mut fields = Map::new();
             fields.insert("waiting-for".to_owned(), waiting_for.into());
             fields.insert("stalled".to_owned(), stalled.collect());
-            telemetry::log_always("fatal", "shutdown timed out; exiting", &fields);
+            orrery_telemetry::log_always("fatal", "shutdown timed out; exiting", &fields);
         }
     }
     flush_all();

@@ -5,7 +5,7 @@ use crate::{
     StateMachine,
     tests::{Machine, operations},
 };
-use base::proto::{
+use orrery_proto::{
     command::MemberPublish,
     etcdserverpb::{
         AlarmMember, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,

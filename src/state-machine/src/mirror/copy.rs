@@ -8,15 +8,12 @@ use prost::Message;
 
 use super::{apply_users, check_alarms};
 use crate::{ApplyError, Rejection, Reply, apply::Effects, command::State};
-use base::{
-    proto::{
-        connect::{CopiedRow, CopyEnd, CopyPart, Stage, Standby},
-        mvccpb::KeyValue,
-    },
-    types::{LeaseId, Revision, SubRevision},
+use orrery_proto::{
+    connect::{CopiedRow, CopyEnd, CopyPart, Stage, Standby},
+    mvccpb::KeyValue,
 };
-use storage::{Batch, Storage};
-use store::{
+use orrery_storage::{Batch, Storage};
+use orrery_tables::{
     lease,
     migration::{self, Rejection as StandbyError},
     mvcc::{
@@ -24,6 +21,7 @@ use store::{
         transfer::{self, RawVersion},
     },
 };
+use orrery_types::{LeaseId, Revision, SubRevision};
 
 pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, ApplyError> {
     let State { batch, head, alarms, standby, .. } = state;

@@ -6,22 +6,20 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 
 use super::*;
-use ::audit::{
-    self, CHANGES, Records,
+use orrery_audit::{
+    CHANGES, Records,
     chain::{self, Destination},
     export::Exporter,
     verify::Verifier,
 };
-use base::{
-    proto::{
-        audit::{AuditRecord, AuditSet, BlameRequest, Origin},
-        care::{HistoryIdentity, Stamp},
-        etcdserverpb::AuthUserAddRequest,
-    },
-    types::Format,
+use orrery_proto::{
+    Format,
+    audit::{AuditRecord, AuditSet, BlameRequest, Origin},
+    care::{HistoryIdentity, Stamp},
+    etcdserverpb::AuthUserAddRequest,
 };
-use storage::{Rows, tables::Table};
-use store::mvcc::compaction::{self, Compactor};
+use orrery_storage::{Rows, tables::Table};
+use orrery_tables::mvcc::compaction::{self, Compactor};
 
 fn from_client(operation: Operation) -> Command {
     let origin = Origin { certificate: "web".into(), member: 7, ..Origin::default() };
@@ -121,7 +119,7 @@ fn random_commands(seed: u64) -> Vec<Command> {
 fn records_changes_and_rejections_while_enabled() {
     let mut machine = Machine::new();
     machine.write("before");
-    assert_eq!(audit::position(&machine.storage.snapshot()).unwrap().sequence, 0);
+    assert_eq!(orrery_audit::position(&machine.storage.snapshot()).unwrap().sequence, 0);
     let user = AuthUserAddRequest {
         name: "bob".into(),
         hashed_password: "c2VjcmV0".into(),
@@ -198,7 +196,7 @@ fn origin_is_kept_exactly_as_long_as_a_row_of_its_revision() {
             (Machine::new(), Compactor::default(), vec![]);
         for command in random_commands(seed) {
             let revision = machine.run(command).revision.get();
-            recorded.extend(audit::origin(&machine.storage.snapshot(), revision).unwrap());
+            recorded.extend(orrery_audit::origin(&machine.storage.snapshot(), revision).unwrap());
             if let Some(target) = machine.view().keys().compact_rev() {
                 compactor.step(&machine.storage, target, 1 + seed as usize % 5).unwrap();
             }
@@ -210,7 +208,7 @@ fn origin_is_kept_exactly_as_long_as_a_row_of_its_revision() {
             let (mut cursor, key) = (rows.cursor(Table::Revisions), revision.to_be_bytes());
             cursor.seek(&key).unwrap();
             let has_row = cursor.key().is_some_and(|row| row.starts_with(&key));
-            let has_origin = audit::origin(&rows, revision).unwrap().is_some();
+            let has_origin = orrery_audit::origin(&rows, revision).unwrap().is_some();
             assert_eq!(has_origin, has_row, "seed {seed}, revision {revision}");
             removed += usize::from(!has_row);
         }
@@ -230,7 +228,7 @@ fn blames_live_and_deleted_keys_page_by_page() {
         let mut request = BlameRequest { key: "k/".into(), range_end: "k0".into(), revision };
         let mut found = Vec::new();
         while !request.key.is_empty() {
-            let page = audit::blame(machine.view().keys(), &request).unwrap();
+            let page = orrery_audit::blame(machine.view().keys(), &request).unwrap();
             found.extend(page.keys.iter().map(|k| (k.revision, k.version, k.record.is_some())));
             request.key = page.next;
         }
@@ -272,8 +270,8 @@ fn export_reports_missing_records_once() {
     machine.compact_all();
     assert_eq!(events(&machine.export(&dir)), "change:1 gap:4 change:5 change:6 change:7");
     machine.run(switch(false));
-    assert_eq!(audit::trim(&machine.storage.snapshot(), 0..9, 2).unwrap(), 8);
-    assert_eq!(audit::trim(&machine.storage.snapshot(), 8..9, 2).unwrap(), 9);
+    assert_eq!(orrery_audit::trim(&machine.storage.snapshot(), 0..9, 2).unwrap(), 8);
+    assert_eq!(orrery_audit::trim(&machine.storage.snapshot(), 8..9, 2).unwrap(), 9);
     assert!(events(&machine.export(&dir)).ends_with("change:7 gap:8"));
 }
 
@@ -309,7 +307,7 @@ fn export_recognizes_another_history_whose_records_are_compacted() {
     assert_eq!(events(&lines), "change:1 change:2 reset:0 change:1 gap:3 change:4 change:5");
     assert_eq!(
         [&lines[1]["history"], &lines[2]["history"]],
-        [1, 2].map(audit::history_name).each_ref()
+        [1, 2].map(orrery_audit::history_name).each_ref()
     );
 }
 
@@ -319,7 +317,7 @@ fn state_and_records_do_not_depend_on_who_receives_the_reply() {
     other.machine.reader = Some(7);
     let [read, future] = [0, 99].map(|revision| {
         let (key, range_end) = ("a".into(), "z".into());
-        Request::RequestRange(base::proto::etcdserverpb::RangeRequest {
+        Request::RequestRange(orrery_proto::etcdserverpb::RangeRequest {
             key,
             range_end,
             revision,

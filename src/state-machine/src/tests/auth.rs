@@ -7,22 +7,20 @@ use prost::Message;
 
 use super::{Machine, compact, operations, put, range, revoke};
 use crate::{ApplyResult, AuthCache, Entry, Payload, Reply, StateMachine, View};
-use base::{
-    proto::{
-        authpb::{Permission, User, UserAddOptions, permission::Type},
-        command::{Authenticate, Command, command::Operation},
-        etcdserverpb::{
-            AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-            AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
-            AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
-            AuthUserRevokeRoleRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest,
-            TxnRequest, request_op::Request,
-        },
+use orrery_proto::{
+    authpb::{Permission, User, UserAddOptions, permission::Type},
+    command::{Authenticate, Command, command::Operation},
+    etcdserverpb::{
+        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+        AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
+        AuthUserRevokeRoleRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, TxnRequest,
+        request_op::Request,
     },
-    types::LogId,
 };
-use storage::{Location, Storage};
-use store::auth::{Change, Rejection, table};
+use orrery_storage::{Location, Storage};
+use orrery_tables::auth::{Change, Rejection, table};
+use orrery_types::LogId;
 
 fn enable() -> Operation {
     Operation::AuthEnable(AuthEnableRequest {})
@@ -438,5 +436,5 @@ fn auth_cache_returns_rules_of_view() {
 
 #[test]
 fn user_without_options_has_password() {
-    assert!(!store::auth::has_no_password(&User::default()));
+    assert!(!orrery_tables::auth::has_no_password(&User::default()));
 }

@@ -6,11 +6,11 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::{prefix_quota, rate_limit};
-use base::{
-    proto::throughput::{Budgets, BudgetsSet, Limit, LimitUsage, PrefixUsage},
-    types::Format,
+use orrery_proto::{
+    Format,
+    throughput::{Budgets, BudgetsSet, Limit, LimitUsage, PrefixUsage},
 };
-use storage::metering::{Meter, measure};
+use orrery_storage::metering::{Meter, measure};
 
 const KEYS: [&str; 8] = ["a", "k/1", "k/2", "k/3", "k/n/1", "k/n/2", "k/n/3", "z"];
 

@@ -1,15 +1,13 @@
 //! Tests of forced recovery after quorum loss.
 
 use super::{Compaction, Machine, Rejection, Reply, put, regions::bootstrapped, revision};
-use base::{
-    proto::{
-        command::{AccountSet, ForceNewCluster, command::Operation},
-        etcdserverpb::{Member, RangeRequest},
-        region::Recovery,
-    },
-    region::RegionPolicy,
-    types::{ClusterId, MemberId},
+use orrery_proto::{
+    command::{AccountSet, ForceNewCluster, command::Operation},
+    etcdserverpb::{Member, RangeRequest},
+    region::Recovery,
 };
+use orrery_region_policy::RegionPolicy;
+use orrery_types::{ClusterId, MemberId};
 
 /// Builds a forced recovery with member 2 as the survivor.
 fn recover(cluster_id: u64, revision: i64) -> Operation {

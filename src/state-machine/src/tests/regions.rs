@@ -2,15 +2,13 @@
 
 use super::Machine;
 use crate::Rejection;
-use base::{
-    proto::{
-        command::{AccountSet, Bootstrap, MemberPublish, command::Operation},
-        etcdserverpb::{Member, MemberRemoveRequest},
-    },
-    region::{self, RegionPolicy},
-    types::MemberId,
+use orrery_proto::{
+    command::{AccountSet, Bootstrap, MemberPublish, command::Operation},
+    etcdserverpb::{Member, MemberRemoveRequest},
 };
-use store::membership::{Labels, Role};
+use orrery_region_policy::RegionPolicy;
+use orrery_tables::membership::{Labels, Role};
+use orrery_types::MemberId;
 
 fn labels(region: &str, zone: &str) -> Labels {
     Labels { region: region.to_owned(), zone: zone.to_owned(), ..Labels::default() }
@@ -79,7 +77,11 @@ fn accepts(machine: &mut Machine, policy: &RegionPolicy) {
 }
 
 #[track_caller]
-fn rejects(machine: &mut Machine, policy: &RegionPolicy, rejection: region::Rejection) {
+fn rejects(
+    machine: &mut Machine,
+    policy: &RegionPolicy,
+    rejection: orrery_region_policy::Rejection,
+) {
     let before = machine.view().region_policy().unwrap();
     machine.expect_err(set(policy), Rejection::Region(rejection));
     assert_eq!(machine.view().region_policy().unwrap(), before);
@@ -90,17 +92,17 @@ fn rejects_stale_policy_version() {
     let mut machine = bootstrapped(&["eastus", "westus", "japaneast"]);
     let first = policy(&["eastus", "westus", "japaneast"]);
     accepts(&mut machine, &first);
-    rejects(&mut machine, &first, region::Rejection::Conflict);
+    rejects(&mut machine, &first, orrery_region_policy::Rejection::Conflict);
     let (one, other) = (first.with_offline("eastus"), first.with_write_region("japaneast"));
     accepts(&mut machine, &one.unwrap());
-    rejects(&mut machine, &other.unwrap(), region::Rejection::Conflict);
+    rejects(&mut machine, &other.unwrap(), orrery_region_policy::Rejection::Conflict);
 }
 
 #[test]
 fn validates_placement_only_when_regions_change() {
     let mut machine = bootstrapped(&["eastus", "westus", "japaneast"]);
     let known = "eastus, japaneast, westus".to_owned();
-    let mars = region::Rejection::UnknownRegion { name: "mars".into(), known };
+    let mars = orrery_region_policy::Rejection::UnknownRegion { name: "mars".into(), known };
     rejects(&mut machine, &policy(&["eastus", "mars"]), mars);
     let first = policy(&["eastus", "westus", "japaneast"]);
     accepts(&mut machine, &first);
@@ -109,9 +111,12 @@ fn validates_placement_only_when_regions_change() {
     let moved = first.with_write_region("westus").unwrap();
     accepts(&mut machine, &moved);
     let back = moved.with_write_region("eastus").unwrap();
-    rejects(&mut machine, &back, region::Rejection::NoVoter("eastus".into()));
+    rejects(&mut machine, &back, orrery_region_policy::Rejection::NoVoter("eastus".into()));
     let fewer = moved.with_locations(vec!["westus".into(), "japaneast".into()]).unwrap();
-    let two = region::Rejection::TwoRegions { first: "japaneast".into(), second: "westus".into() };
+    let two = orrery_region_policy::Rejection::TwoRegions {
+        first: "japaneast".into(),
+        second: "westus".into(),
+    };
     rejects(&mut machine, &fewer, two);
 }
 
@@ -121,7 +126,11 @@ fn witness_counts_as_third_region_but_not_write_region() {
     let witness = Labels { role: Role::Witness.into(), ..labels("japaneast", "") };
     machine.apply(publish(3, Some(witness)));
     let all = ["japaneast", "eastus", "westus"];
-    rejects(&mut machine, &policy(&all), region::Rejection::NoVoter("japaneast".into()));
+    rejects(
+        &mut machine,
+        &policy(&all),
+        orrery_region_policy::Rejection::NoVoter("japaneast".into()),
+    );
     accepts(&mut machine, &policy(&["eastus", "westus"]));
 }
 

@@ -1,12 +1,12 @@
 //! Tests of migration stages, and of what a standby mirrors in each.
 
 use super::*;
-use base::proto::connect::{
+use orrery_etcd_format::SourceSnapshot;
+use orrery_proto::connect::{
     Connection, ConnectionRemove, ConnectionSet, CopyEnd, CopyPart, Mirror, MirroredLease,
     MirroredLeases, MirroredRevision, Stage, StageSet, mirror::Change as Mirrored,
 };
-use etcd_format::SourceSnapshot;
-use store::{migration::Rejection as StandbyError, mvcc::compaction};
+use orrery_tables::{migration::Rejection as StandbyError, mvcc::compaction};
 
 fn connect(name: &str) -> Operation {
     let connection = Some(Connection { name: name.to_owned(), ..Connection::default() });
@@ -40,7 +40,7 @@ impl Machine {
     /// Copies the source's snapshot, stopping after at most `limit` parts.
     fn copy(&mut self, source: &Machine, limit: usize) {
         let file = tempfile::tempfile().unwrap();
-        let (file, _) = etcd_format::save(&source.storage.snapshot(), file).unwrap();
+        let (file, _) = orrery_etcd_format::save(&source.storage.snapshot(), file).unwrap();
         let view = self.view();
         let received = SourceSnapshot::open(file, view.standby().unwrap().prefix).unwrap();
         let complete = view.standby().unwrap().copy.unwrap_or_default().complete;
@@ -82,10 +82,12 @@ impl Machine {
         let count =
             view.keys().range(&RangeRequest { count_only: true, ..all.clone() }).unwrap().count;
         let from = view.keys().compact_rev().unwrap_or(Revision::EMPTY_STORE);
-        let ranges = [base::types::KeyRange::From(Bytes::new())];
+        let ranges = [orrery_types::KeyRange::From(Bytes::new())];
         let history = view.keys().history(&ranges, from, usize::MAX).unwrap().0.len();
         let saved =
-            etcd_format::save(view.keys().snapshot(), std::io::Cursor::new(Vec::new())).unwrap().1;
+            orrery_etcd_format::save(view.keys().snapshot(), std::io::Cursor::new(Vec::new()))
+                .unwrap()
+                .1;
         let (keys, hash) = (view.keys().range(&all).unwrap().kvs, view.keys().hash_kv(0).unwrap());
         format!("{keys:?} {count} {history} {saved} {hash:?}")
     }

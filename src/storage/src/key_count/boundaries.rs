@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use base::types::KeyRange;
+use orrery_types::KeyRange;
 
 /// Maximum number of boundaries. Summing them takes 0.1 ms, and with 10 million keys a few thousand
 /// remain to scan at each end of a range.

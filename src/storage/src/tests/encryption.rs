@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::{crash_image, fill, open, position, rows, transfer};
 use crate::{Format, Location, Storage, key_usage};
-use base::encryption::{DataKey, Keyring};
+use orrery_encryption::{DataKey, Keyring};
 
 fn open_with(dir: &Path, keys: &Keyring) -> Storage {
     Storage::open(Location::WithKeys(dir, keys)).unwrap()

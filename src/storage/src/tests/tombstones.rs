@@ -2,13 +2,13 @@
 
 use rocksdb::WaitForCompactOptions;
 
-use crate::perf_counters::count_skipped;
 use crate::{
     Batch, Location, Rows, Storage, UpperBound,
+    perf_counters::count_skipped,
     tables::{self, Table},
     tuning::TOMBSTONE_THRESHOLD,
 };
-use base::types::Revision;
+use orrery_types::Revision;
 
 /// Far more tombstones than a bounded seek may skip.
 const TOMBSTONES: usize = 1000;

@@ -12,7 +12,7 @@ use crate::{
     Caching, Format, Locality, Location, Rows, Storage,
     tables::{self, Table},
 };
-use base::types::Revision;
+use orrery_types::Revision;
 
 /// Keys that are prefixes of each other, are adjacent, or contain bytes that need escaping.
 const KEYS: [&[u8]; 12] = [

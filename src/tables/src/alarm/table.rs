@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{Alarm, Kind};
-use storage::{
+use orrery_storage::{
     Batch, Error, Rows,
     tables::{Table, alarm_key, parse_alarm_key},
 };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use base::types::KeyRange;
+use orrery_types::KeyRange;
 
 /// Sorted, disjoint, non-adjacent key intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -9,11 +9,9 @@ use super::{
     key_set::{Gap, KeySet},
     table::{self, State},
 };
-use base::{
-    proto::authpb::{Permission, Role, User, permission::Type},
-    types::KeyRange,
-};
-use storage::{Error, Rows};
+use orrery_proto::authpb::{Permission, Role, User, permission::Type};
+use orrery_storage::{Error, Rows};
+use orrery_types::KeyRange;
 
 /// The identity attached to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use prost::Message;
 
-use base::proto::authpb::{Role, User};
-use storage::{
+use orrery_proto::authpb::{Role, User};
+use orrery_storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };

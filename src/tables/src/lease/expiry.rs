@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::Lease;
-use base::types::LeaseId;
+use orrery_types::LeaseId;
 
 /// Maximum expiries per second that a new leader schedules: 3/4 of the revoke rate of 1,000/s, so
 /// that leases granted later still expire on time.

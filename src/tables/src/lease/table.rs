@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use super::Lease;
-use base::types::LeaseId;
-use storage::{
+use orrery_storage::{
     Batch, Error, KeyList, Rows, UpperBound,
     tables::{LeaseRow, Table, attachment_key, lease_key, parse_lease_key},
 };
+use orrery_types::LeaseId;
 
 pub fn get(rows: &dyn Rows, id: LeaseId) -> Result<Option<Lease>, Error> {
     rows.get(Table::Leases, &lease_key(id))?.map(|row| decode(id, &row)).transpose()
@@ -111,7 +111,7 @@ fn decode(id: LeaseId, row: &[u8]) -> Result<Lease, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use storage::{Location, Storage, perf_counters::count_skipped};
+    use orrery_storage::{Location, Storage, perf_counters::count_skipped};
 
     #[test]
     fn key_scan_skips_no_tombstones_of_other_leases() {

@@ -4,8 +4,8 @@
 use prost::Message;
 
 use super::Members;
-use base::proto::care::{BackupOwner, HistoryIdentity, history_identity::Origin};
-use storage::{
+use orrery_proto::care::{BackupOwner, HistoryIdentity, history_identity::Origin};
+use orrery_storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table},
 };

@@ -3,7 +3,7 @@
 
 use sha1::{Digest, Sha1};
 
-use base::types::{ClusterId, MemberId};
+use orrery_types::{ClusterId, MemberId};
 
 /// Derives a member id. `unix_secs` is the time the member is added to a running cluster. It is
 /// `None` for initial members, so that all of them compute the same ids.

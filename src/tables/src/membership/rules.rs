@@ -2,7 +2,8 @@
 //! request early.
 
 use super::{MemberRow, Members, Rejection, Role};
-use base::{proto::etcdserverpb::Member, types::MemberId};
+use orrery_proto::etcdserverpb::Member;
+use orrery_types::MemberId;
 
 impl Members {
     /// Validates adding `member`. With `strict`, a voter is added only if the started voters form a

@@ -3,20 +3,19 @@
 use prost::Message;
 
 use super::{ClusterTiming, Labels, MemberRow, Members, Versions};
-use base::{
-    proto::{
-        audit::AuditSet,
-        capacity::Capacity,
-        command::{Timing, WantedSet},
-        etcdserverpb::Member,
-        read_mode::{ReadMode, ReadModeSet},
-    },
-    types::{ClusterId, Format, MemberId, Version},
+use orrery_proto::{
+    Format,
+    audit::AuditSet,
+    capacity::Capacity,
+    command::{Timing, WantedSet},
+    etcdserverpb::Member,
+    read_mode::{ReadMode, ReadModeSet},
 };
-use storage::{
+use orrery_storage::{
     Batch, Error, Rows,
     tables::{MetaKey, Table, member_key, parse_member_key},
 };
+use orrery_types::{ClusterId, MemberId, Version};
 
 /// Returns the audit settings; the default if auditing was never enabled.
 pub fn audit_settings(rows: &dyn Rows) -> Result<AuditSet, Error> {

@@ -11,7 +11,8 @@
 use std::time::Duration;
 
 use super::Rejection;
-use base::{proto::command as wire, types::Timing};
+use orrery_proto::command as wire;
+use orrery_types::Timing;
 
 /// Heartbeat interval steps in milliseconds, from etcd's default to etcd's maximum. The election
 /// timeout is 10 intervals.

@@ -1,7 +1,7 @@
 //! Cluster version and downgrade rules, as in etcd.
 
 use super::Rejection;
-use base::types::Version;
+use orrery_types::Version;
 
 /// The replicated version state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

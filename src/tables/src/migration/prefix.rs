@@ -3,16 +3,14 @@
 use bytes::Bytes;
 
 use super::Rejection;
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
-            WatchCreateRequest, request_op::Request,
-        },
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{
+        CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
+        WatchCreateRequest, request_op::Request,
     },
-    types::KeyRange,
 };
+use orrery_types::KeyRange;
 
 /// The cluster that owns a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +127,7 @@ impl KeyedRequest for Operation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::{Compare, RequestOp};
+    use orrery_proto::etcdserverpb::{Compare, RequestOp};
 
     #[track_caller]
     fn check(key: &'static str, range_end: &'static str, expected: Option<Side>) {

@@ -3,14 +3,12 @@
 use bytes::Bytes;
 
 use super::{Error, Version, View, history, index};
-use base::{
-    proto::mvccpb::KeyValue,
-    types::{KeyRange, Revision, SubRevision},
-};
-use storage::{
+use orrery_proto::mvccpb::KeyValue;
+use orrery_storage::{
     Cursor, Rows, UpperBound,
     tables::{self, Table},
 };
+use orrery_types::{KeyRange, Revision, SubRevision};
 
 /// A key that a revision has put or deleted.
 pub struct ChangedKey {
@@ -30,7 +28,7 @@ impl ChangedKeys<'_> {
         &mut self,
         from: SubRevision,
         limit: usize,
-    ) -> Result<(Vec<ChangedKey>, Option<i64>), storage::Error> {
+    ) -> Result<(Vec<ChangedKey>, Option<i64>), orrery_storage::Error> {
         let start = tables::revision_key(from);
         let mut keys = Vec::new();
         if self.0.key() != Some(&start) {
@@ -65,7 +63,7 @@ impl View {
         &self,
         (range, revision): (&KeyRange, i64),
         limit: usize,
-        mut visit: impl FnMut(KeyValue) -> Result<(), storage::Error>,
+        mut visit: impl FnMut(KeyValue) -> Result<(), orrery_storage::Error>,
     ) -> Result<(Revision, Option<Bytes>), Error> {
         let rows = &self.snapshot;
         let revision = self.head.resolve(revision)?;

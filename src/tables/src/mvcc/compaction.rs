@@ -25,11 +25,11 @@
 mod sweep;
 
 use super::{Head, history};
-use base::types::{Revision, SubRevision};
-use storage::{
+use orrery_storage::{
     Batch, Error, Rows, Snapshot, Storage, UpperBound,
     tables::{self, CompactionRow, MetaKey, Table},
 };
+use orrery_types::{Revision, SubRevision};
 use sweep::Sweep;
 
 /// Rows deleted per write batch. Each write blocks the applier until it completes.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::index::LiveKeys;
-use base::types::{KeyRange, Revision};
-use storage::{CountGap, Error, KeyCountCache, RangeBoundaries, Rows};
+use orrery_storage::{CountGap, Error, KeyCountCache, RangeBoundaries, Rows};
+use orrery_types::{KeyRange, Revision};
 
 /// Returns the number of keys in `range` at `rev`. `head` is the current revision of `rows`.
 pub(super) fn count(

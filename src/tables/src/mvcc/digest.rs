@@ -8,11 +8,9 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Error, LiveKeys, View, history, index};
-use base::{
-    proto::care::KindDigest,
-    types::{KINDS_MAX, Revision, SubRevision, kind_of},
-};
-use storage::tables::{self, Table};
+use orrery_proto::care::KindDigest;
+use orrery_storage::tables::{self, Table};
+use orrery_types::{KINDS_MAX, Revision, SubRevision, kind_of};
 
 /// Number of keys whose values are read together in storage order; their revisions take 8 MiB.
 /// Reading in key order would cost one block read per value.
@@ -109,7 +107,7 @@ impl Sums {
 mod tests {
     use super::*;
     use crate::mvcc::tests::{Store, range_all};
-    use base::proto::etcdserverpb::RangeRequest;
+    use orrery_proto::etcdserverpb::RangeRequest;
 
     #[test]
     fn key_digest_is_independent_of_batch_size() {

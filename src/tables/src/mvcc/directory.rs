@@ -7,7 +7,8 @@ use super::{
     Error, View,
     index::{self, LiveKeys},
 };
-use base::{proto::mvccpb::KeyValue, types::KeyRange};
+use orrery_proto::mvccpb::KeyValue;
+use orrery_types::KeyRange;
 
 /// One page of the keys under a prefix.
 #[derive(Debug, Default, PartialEq)]

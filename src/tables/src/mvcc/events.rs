@@ -5,8 +5,9 @@ use std::{borrow::Cow, sync::Arc};
 use bytes::Bytes;
 
 use super::history::delete_event;
-use base::{proto::mvccpb::Event, types::SubRevision};
-use storage::BulkDeletion;
+use orrery_proto::mvccpb::Event;
+use orrery_storage::BulkDeletion;
+use orrery_types::SubRevision;
 
 /// A sequence of events in sub-revision order.
 #[derive(Clone, Debug, Default)]

@@ -3,11 +3,11 @@
 //! The result never depends on the progress of this member's physical compaction.
 
 use super::{Error, HashKv, Head, history, index::LiveKeys, transfer::etcd_key};
-use base::types::{Revision, SubRevision};
-use storage::{
+use orrery_storage::{
     Rows, Snapshot, UpperBound,
     tables::{self, Table},
 };
+use orrery_types::{Revision, SubRevision};
 
 /// etcd hashes the bucket name first.
 const BUCKET: &[u8] = b"key";
@@ -74,7 +74,7 @@ fn kept_below(
     compacted: Revision,
     rev: Revision,
     deletes: bool,
-) -> Result<Vec<SubRevision>, storage::Error> {
+) -> Result<Vec<SubRevision>, orrery_storage::Error> {
     let (mut kept, any) = live_revs(snapshot, compacted, rev)?;
     if !any && !deletes {
         kept = live_revs(snapshot, compacted, compacted)?.0;
@@ -89,7 +89,7 @@ fn live_revs(
     snapshot: &Snapshot,
     compacted: Revision,
     rev: Revision,
-) -> Result<(Vec<SubRevision>, bool), storage::Error> {
+) -> Result<(Vec<SubRevision>, bool), orrery_storage::Error> {
     let mut live = LiveKeys::full_scan(snapshot, rev)?;
     let mut kept = Vec::new();
     let mut any = false;
@@ -103,7 +103,7 @@ fn live_revs(
 }
 
 /// Returns whether revision `rev` deleted a key.
-fn has_tombstone(snapshot: &Snapshot, rev: Revision) -> Result<bool, storage::Error> {
+fn has_tombstone(snapshot: &Snapshot, rev: Revision) -> Result<bool, orrery_storage::Error> {
     let end = tables::revision_key(SubRevision { main: rev.next(), sub: 0 });
     let mut cursor = snapshot.cursor_to(Table::Revisions, UpperBound::Before(&end));
     cursor.seek(&tables::revision_key(SubRevision { main: rev, sub: 0 }))?;
@@ -121,7 +121,7 @@ fn hash(
     compacted: Option<Revision>,
     rev: Revision,
     kept: &[SubRevision],
-) -> Result<u32, storage::Error> {
+) -> Result<u32, orrery_storage::Error> {
     let mut hash = crc32c::crc32c(BUCKET);
     let mut kept = kept.iter().peekable();
     let mut cursor = snapshot.uncached_cursor(Table::Revisions);

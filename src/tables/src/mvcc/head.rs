@@ -1,11 +1,11 @@
 //! The range of readable revisions.
 
 use super::Error;
-use base::types::Revision;
-use storage::{
+use orrery_storage::{
     Batch, Rows,
     tables::{HeadRow, MetaKey, Table},
 };
+use orrery_types::Revision;
 
 /// The current revision and the compact revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct Head {
 impl Head {
     pub const EMPTY_STORE: Head = Head { revision: Revision::EMPTY_STORE, compact_rev: None };
 
-    pub fn read(rows: &dyn Rows) -> Result<Head, storage::Error> {
+    pub fn read(rows: &dyn Rows) -> Result<Head, orrery_storage::Error> {
         let Some(row) = rows.get(Table::Meta, &MetaKey::Head.key())? else {
             return Ok(Head::EMPTY_STORE);
         };

@@ -4,15 +4,13 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Change, Error, Head, Version, index};
-use base::{
-    proto::mvccpb::{Event, KeyValue, event::EventType},
-    types::{KeyRange, Revision, SubRevision},
-};
-use storage::{
+use orrery_proto::mvccpb::{Event, KeyValue, event::EventType};
+use orrery_storage::{
     Rows,
     metering::{self, Work},
     tables::{self, Table},
 };
+use orrery_types::{KeyRange, Revision, SubRevision};
 
 const PUT: u8 = b'p';
 const TOMBSTONE: u8 = b't';
@@ -50,7 +48,7 @@ pub(super) fn encode_raw(tombstone: bool, message: &[u8]) -> Vec<u8> {
 }
 
 /// Splits a row into its tombstone flag and the encoded `KeyValue`.
-pub(super) fn split(row: &[u8]) -> Result<(bool, &[u8]), storage::Error> {
+pub(super) fn split(row: &[u8]) -> Result<(bool, &[u8]), orrery_storage::Error> {
     match row.split_first() {
         Some((&PUT, kv)) => Ok((false, kv)),
         Some((&TOMBSTONE, kv)) => Ok((true, kv)),
@@ -58,7 +56,7 @@ pub(super) fn split(row: &[u8]) -> Result<(bool, &[u8]), storage::Error> {
     }
 }
 
-pub(super) fn decode(row: Bytes) -> Result<RevisionRow, storage::Error> {
+pub(super) fn decode(row: Bytes) -> Result<RevisionRow, orrery_storage::Error> {
     let (tombstone, kv) = split(&row)?;
     let kv = KeyValue::decode(row.slice_ref(kv))
         .map_err(|error| Table::Revisions.corrupt(error.to_string()))?;
@@ -66,14 +64,14 @@ pub(super) fn decode(row: Bytes) -> Result<RevisionRow, storage::Error> {
 }
 
 /// Extracts the user key from a row.
-pub(super) fn key(row: &[u8]) -> Result<Bytes, storage::Error> {
+pub(super) fn key(row: &[u8]) -> Result<Bytes, orrery_storage::Error> {
     match peek_key(split(row)?.1) {
         Some(key) => Ok(Bytes::copy_from_slice(key)),
         None => Ok(decode(Bytes::copy_from_slice(row))?.kv.key),
     }
 }
 
-pub(super) fn parse_key(key: &[u8]) -> Result<SubRevision, storage::Error> {
+pub(super) fn parse_key(key: &[u8]) -> Result<SubRevision, orrery_storage::Error> {
     tables::parse_revision_key(key).ok_or_else(|| Table::Revisions.corrupt("key"))
 }
 
@@ -189,7 +187,7 @@ fn matching_event(
     ranges: &[KeyRange],
     main: Revision,
     row: &[u8],
-) -> Result<Option<Event>, storage::Error> {
+) -> Result<Option<Event>, orrery_storage::Error> {
     let (_, message) = split(row)?;
     if let Some(key) = peek_key(message)
         && !ranges.iter().any(|range| range.contains(key))

@@ -9,15 +9,13 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::history;
-use base::{
-    proto::mvccpb::KeyValue,
-    types::{KeyRange, LeaseId, Revision, SubRevision},
-};
-use storage::{
+use orrery_proto::mvccpb::KeyValue;
+use orrery_storage::{
     Caching, Cursor, Error, Locality, Rows, Snapshot, UpperBound,
     metering::{self, Work},
     tables::{self, Table, VersionRow},
 };
+use orrery_types::{KeyRange, LeaseId, Revision, SubRevision};
 
 /// Iterator steps to try before falling back to a seek, which costs about this many steps.
 const STEPS_BEFORE_SEEK: usize = 8;

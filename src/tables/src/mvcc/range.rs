@@ -10,17 +10,15 @@ use super::{
     index::{self, LiveKeys, Version},
     value_sort,
 };
-use base::{
-    proto::{
-        etcdserverpb::{
-            RangeRequest, RangeResponse, ResponseHeader,
-            range_request::{SortOrder, SortTarget},
-        },
-        mvccpb::KeyValue,
+use orrery_proto::{
+    etcdserverpb::{
+        RangeRequest, RangeResponse, ResponseHeader,
+        range_request::{SortOrder, SortTarget},
     },
-    types::{KeyRange, Revision, SubRevision},
+    mvccpb::KeyValue,
 };
-use storage::{Caching, Rows};
+use orrery_storage::{Caching, Rows};
+use orrery_types::{KeyRange, Revision, SubRevision};
 
 /// Target in-memory size of a page: large enough to amortize the per-page setup, small enough for
 /// hundreds of concurrent lists. A page may exceed it by one batched read.
@@ -177,7 +175,11 @@ impl Pager {
     }
 
     /// Reads the pending keys into `page`. Keys stay pending only if the page is full.
-    fn read_pending(&mut self, rows: &dyn Rows, page: &mut Page) -> Result<(), storage::Error> {
+    fn read_pending(
+        &mut self,
+        rows: &dyn Rows,
+        page: &mut Page,
+    ) -> Result<(), orrery_storage::Error> {
         let mut pending = std::mem::take(&mut self.pending);
         let read = self.read(rows, &pending, page)?;
         pending.drain(..read);
@@ -191,7 +193,7 @@ impl Pager {
         rows: &dyn Rows,
         revs: &[SubRevision],
         page: &mut Page,
-    ) -> Result<usize, storage::Error> {
+    ) -> Result<usize, orrery_storage::Error> {
         let mut done = 0;
         while done < revs.len() && !page.is_full() {
             let part = &revs[done..revs.len().min(done + self.batch_size)];
@@ -294,7 +296,7 @@ fn sort(
     request: &RangeRequest,
     rows: &dyn Rows,
     hits: &mut Vec<Version>,
-) -> Result<(), storage::Error> {
+) -> Result<(), orrery_storage::Error> {
     let descending = request.sort_order() == SortOrder::Descend;
     let directed = |order: Ordering| if descending { order.reverse() } else { order };
     match request.sort_target() {

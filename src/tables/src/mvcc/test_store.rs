@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Head, WriteTxn};
-use storage::{Location, Rows, Storage, tables::Table};
+use orrery_storage::{Location, Rows, Storage, tables::Table};
 
 /// A store written directly, without a Raft log.
 pub struct Store {

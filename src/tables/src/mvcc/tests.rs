@@ -9,17 +9,15 @@ use bytes::Bytes;
 
 pub(super) use super::test_store::Store;
 use super::{Error, View, compaction};
-use base::{
-    proto::{
-        etcdserverpb::{
-            RangeRequest,
-            range_request::{SortOrder, SortTarget},
-        },
-        mvccpb::event::EventType,
+use orrery_proto::{
+    etcdserverpb::{
+        RangeRequest,
+        range_request::{SortOrder, SortTarget},
     },
-    types::{KeyRange, Revision},
+    mvccpb::event::EventType,
 };
-use storage::perf_counters::count_skipped;
+use orrery_storage::perf_counters::count_skipped;
+use orrery_types::{KeyRange, Revision};
 
 impl Store {
     fn purge(&self) {
@@ -43,7 +41,7 @@ pub(super) fn range_all() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
-fn format_kvs(kvs: &[base::proto::mvccpb::KeyValue]) -> String {
+fn format_kvs(kvs: &[orrery_proto::mvccpb::KeyValue]) -> String {
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     let words: Vec<_> =
         kvs.iter().map(|kv| format!("{}={}", text(&kv.key), text(&kv.value))).collect();
@@ -251,7 +249,7 @@ fn returns_prev_kv_unless_compacted() {
 fn replaced_revision_never_changes_prev_kv() {
     let mut store = Store::parse("a=1 b=1,a=2 -b a=3");
     let before = |store: &Store, main, sub| {
-        let replaced = base::types::SubRevision { main: revision(main), sub };
+        let replaced = orrery_types::SubRevision { main: revision(main), sub };
         store.view().replaced_kv(b"a", revision(5), Some(replaced)).unwrap().map(|kv| kv.value)
     };
     // The right row, that of another key, a tombstone, and no row.

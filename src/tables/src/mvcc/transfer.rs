@@ -4,14 +4,12 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Head, compaction, history, index};
-use base::{
-    proto::mvccpb::KeyValue,
-    types::{LeaseId, Revision, SubRevision},
-};
-use storage::{
+use orrery_proto::mvccpb::KeyValue;
+use orrery_storage::{
     Batch, Cursor, Error, Rows, Snapshot,
     tables::{self, Table, VersionRow},
 };
+use orrery_types::{LeaseId, Revision, SubRevision};
 
 /// One version of a key, in the encoding shared with etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

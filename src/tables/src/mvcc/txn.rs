@@ -6,17 +6,15 @@ use super::{
     Error, Head,
     index::{LiveKeys, Version},
 };
-use base::{
-    proto::etcdserverpb::{
-        Compare, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
-        TxnResponse,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request,
-        response_op::Response,
-    },
-    types::{KeyRange, LeaseId, Revision},
+use orrery_proto::etcdserverpb::{
+    Compare, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
+    TxnResponse,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op::Request,
+    response_op::Response,
 };
-use storage::Rows;
+use orrery_storage::Rows;
+use orrery_types::{KeyRange, LeaseId, Revision};
 
 /// The branch taken by a transaction and by each transaction nested in that branch. All compares
 /// see the state before the outermost transaction.
@@ -28,7 +26,11 @@ pub struct TxnPath {
 }
 
 impl TxnPath {
-    pub fn evaluate(rows: &dyn Rows, head: Head, txn: &TxnRequest) -> Result<Self, storage::Error> {
+    pub fn evaluate(
+        rows: &dyn Rows,
+        head: Head,
+        txn: &TxnRequest,
+    ) -> Result<Self, orrery_storage::Error> {
         let mut succeeded = true;
         for compare in &txn.compare {
             if !eval_compare(rows, head, compare)? {
@@ -131,7 +133,11 @@ fn execute(
 
 /// Returns whether `compare` holds for every key in its range. An empty range compares as one
 /// missing key: numeric targets are 0, and every value compare fails.
-fn eval_compare(rows: &dyn Rows, head: Head, compare: &Compare) -> Result<bool, storage::Error> {
+fn eval_compare(
+    rows: &dyn Rows,
+    head: Head,
+    compare: &Compare,
+) -> Result<bool, orrery_storage::Error> {
     let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
     let mut live = LiveKeys::new(rows, &range, head.revision)?;
     let Some(mut version) = live.step()? else {
@@ -155,7 +161,7 @@ fn order(
     rows: &dyn Rows,
     compare: &Compare,
     version: Option<Version>,
-) -> Result<Ordering, storage::Error> {
+) -> Result<Ordering, orrery_storage::Error> {
     let Ok(target) = CompareTarget::try_from(compare.target) else { return Ok(Ordering::Equal) };
     let stored = match target {
         CompareTarget::Version => version.map_or(0, |version| version.version),

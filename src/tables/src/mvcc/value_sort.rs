@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::index::{self, Version};
-use storage::{Caching, Error, Rows};
+use orrery_storage::{Caching, Error, Rows};
 
 /// Size of the values of a run. Tests use a small one, so that they merge.
 const RUN_BYTES: usize = if cfg!(test) { 16 } else { 16 << 20 };

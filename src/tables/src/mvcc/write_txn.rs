@@ -8,15 +8,13 @@ use super::{
     Events, Head, history,
     index::{self, Version},
 };
-use base::{
-    proto::mvccpb::KeyValue,
-    types::{LeaseId, Revision, SubRevision},
-};
-use storage::{
+use orrery_proto::mvccpb::KeyValue;
+use orrery_storage::{
     Batch, BulkDeletion, Error, KeyChange, KeyList, Rows,
     metering::{self, Work},
     tables::{self, Table, VersionRow},
 };
+use orrery_types::{LeaseId, Revision, SubRevision};
 
 /// Stages the changes of one revision in a write batch. The revision advances only if there is at
 /// least one change.

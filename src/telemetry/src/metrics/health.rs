@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
-use crate::{metrics, telemetry::Family};
+use crate::{Family, metrics};
 
 metrics! {
     pub struct Health {

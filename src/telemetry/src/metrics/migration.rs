@@ -2,7 +2,7 @@
 
 use prometheus_client::metrics::gauge::Gauge;
 
-use crate::{metrics, telemetry::Family};
+use crate::{Family, metrics};
 
 metrics! {
     pub struct Migration {

@@ -5,7 +5,8 @@ use std::{sync::OnceLock, time::Duration};
 use prometheus_client::metrics::counter::Counter;
 
 use super::{Family, Histogram, latency_histogram};
-use crate::{metrics, telemetry::Buckets, types::RequestKind};
+use crate::{Buckets, metrics};
+use orrery_types::RequestKind;
 
 /// Resolved series, indexed by success. They are created on first use, as in etcd.
 type SeriesCache = [OnceLock<Histogram>; 2];

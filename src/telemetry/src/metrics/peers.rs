@@ -8,7 +8,7 @@ use std::{
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
 use super::{Family, Histogram, Registrar};
-use crate::{metrics, telemetry::registrar::Labels};
+use crate::{metrics, registrar::Labels};
 
 metrics! {
     pub struct Peers {

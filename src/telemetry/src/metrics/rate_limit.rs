@@ -4,10 +4,7 @@ use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
-use crate::{
-    metrics,
-    telemetry::{Family, registrar::Labels},
-};
+use crate::{Family, metrics, registrar::Labels};
 
 const TENANT: [&str; 2] = ["tenant", "region"];
 const METHOD: [&str; 3] = ["tenant", "region", "method"];

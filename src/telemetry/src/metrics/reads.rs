@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
 use super::{Family, Registrar};
-use crate::types::Level;
+use orrery_types::Level;
 
 /// Metrics for client reads and `ReadIndex` rounds.
 #[derive(Default)]

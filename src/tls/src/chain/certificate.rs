@@ -11,7 +11,7 @@ use x509_parser::{
 };
 
 use super::names::{Constraints, Name};
-use crate::tls::{der, x509};
+use crate::{der, x509};
 
 /// A parsed certificate. Names and signatures stay DER-encoded; no other form is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use super::{
     CertError,
     certificate::{Certificate, Signature},
 };
-use crate::tls::der;
+use crate::der;
 
 /// The serial numbers revoked by one issuer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use x509_parser::asn1_rs::{Any, Class, Tag};
 
-use crate::tls::{certificate::parse_ip, der};
+use crate::{certificate::parse_ip, der};
 
 /// Maximum number of name constraint comparisons per certificate. A client with its own
 /// intermediate CA could otherwise force millions.

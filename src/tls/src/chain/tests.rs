@@ -6,7 +6,7 @@ use chrono::{Datelike, NaiveDate};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 
 use super::*;
-use crate::tls::{provider, tests::fixtures, verifier::verify_host};
+use crate::{provider, tests::fixtures, verifier::verify_host};
 
 const CASES: &str = include_str!("../../../../tests/fixtures/certificates/shapes.txt");
 

@@ -40,7 +40,7 @@ fn files(dir: &TempDir, name: &str, versions: Versions) -> TlsInfo {
         client_cert_auth: true,
         crl: None,
         allowed: AllowList::All,
-        name_source: crate::tls::NameSource::CommonName,
+        name_source: crate::NameSource::CommonName,
         check_address: false,
         protocol: Protocol { versions, ..Protocol::default() },
         flags: FlagNames::CLIENTS,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{Limits, WatchHub, feed::FeedLimits, memory::MemStore};
-use base::proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
+use orrery_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
 
 pub(super) const LIMITS: Limits = Limits {
     feed: FeedLimits { batches: 2, bytes: 1 << 20 },

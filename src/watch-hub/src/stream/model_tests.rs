@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::{harness::load_prev_kvs, *};
 use crate::{Batch, Limits, WatchHub, feed::FeedLimits, history::History, memory::MemStore};
-use base::proto::{SharedEvent, etcdserverpb::WatchProgressRequest, mvccpb::Event};
+use orrery_proto::{SharedEvent, etcdserverpb::WatchProgressRequest, mvccpb::Event};
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 const STREAMS: usize = 2;
@@ -167,7 +167,7 @@ impl Server {
             }
             Action::Create(i, spec) => self.create(i, spec),
             Action::Cancel(i, watch_id) => {
-                let cancel = base::proto::etcdserverpb::WatchCancelRequest { watch_id };
+                let cancel = orrery_proto::etcdserverpb::WatchCancelRequest { watch_id };
                 self.request(i, RequestUnion::CancelRequest(cancel));
             }
             Action::RequestProgress(i) => self.request_progress(i),

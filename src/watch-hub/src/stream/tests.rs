@@ -1,4 +1,4 @@
-//! Tests of individual watch protocol rules. `src/watch_hub/stream/model_tests.rs` tests them in
+//! Tests of individual watch protocol rules. `model_tests.rs` tests them in
 //! combination.
 
 use super::{
@@ -6,7 +6,7 @@ use super::{
     *,
 };
 use crate::{Limits, feed::FeedLimits};
-use base::proto::etcdserverpb::watch_create_request::FilterType;
+use orrery_proto::etcdserverpb::watch_create_request::FilterType;
 
 fn filters(filters: &[FilterType]) -> Vec<i32> {
     filters.iter().map(|filter| (*filter).into()).collect()

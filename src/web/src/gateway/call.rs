@@ -22,8 +22,8 @@ use super::{
     reply::{Reply, Sliced},
     transcoder::{Piece, Transcoder},
 };
-use api::{compute, grpc::for_gateway};
-use base::proto::RawCodec;
+use orrery_api::{compute, grpc::for_gateway};
+use orrery_proto::RawCodec;
 
 /// The default and maximum timeout.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24 * 365);

@@ -143,7 +143,7 @@ mod tests {
     use prost_reflect::DescriptorPool;
 
     use super::*;
-    use base::proto::{CLIENT_API, etcdserverpb as pb};
+    use orrery_proto::{CLIENT_API, etcdserverpb as pb};
 
     fn desc(name: &str) -> MessageDescriptor {
         let pool = DescriptorPool::decode(CLIENT_API).unwrap();

@@ -16,7 +16,7 @@ use super::{
     error::GatewayError,
     transcoder::{Piece, Transcoder},
 };
-use api::compute;
+use orrery_api::compute;
 
 const SLICE_BYTES: usize = 32 << 10;
 

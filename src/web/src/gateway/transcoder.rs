@@ -204,7 +204,7 @@ mod tests {
     use prost_reflect::DescriptorPool;
 
     use super::*;
-    use base::proto::{CLIENT_API, etcdserverpb as pb, mvccpb::KeyValue};
+    use orrery_proto::{CLIENT_API, etcdserverpb as pb, mvccpb::KeyValue};
 
     /// Requires the same JSON as a conversion of the whole message, in small pieces.
     fn check(name: &str, message: &impl Message) {

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Arity, Gateway, whole_line};
-use api::compute;
+use orrery_api::compute;
 
 /// Messages read ahead of the RPC. Further messages stay in the socket.
 const READ_AHEAD: usize = 1;

@@ -5,7 +5,7 @@ use futures::StreamExt;
 use tonic::Code;
 
 use super::error::GatewayError;
-use base::memory::{self, Reservation};
+use orrery_memory::Reservation;
 
 /// Lines up to this size are always sent.
 const SMALL_BYTES: usize = 64 << 10;
@@ -19,7 +19,7 @@ pub(super) async fn next(body: &mut BodyDataStream) -> Option<(Vec<u8>, Vec<Rese
     {
         let piece = piece.ok()?;
         line.extend_from_slice(&piece);
-        let reserved = memory::RESPONSES.reserve(2 * piece.len());
+        let reserved = orrery_memory::RESPONSES.reserve(2 * piece.len());
         if reserved.map(|reserved| held.push(reserved)).is_none() && line.len() > SMALL_BYTES {
             let text = "etcdserver: the response does not fit into the member's memory; use HTTP \
                         or gRPC instead of a WebSocket";

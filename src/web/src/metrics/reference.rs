@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{Format, Metrics};
 use crate::process;
-use api::{grpc, http::ConnectionLimiter};
-use base::telemetry::Descriptor;
+use orrery_api::{grpc, http::ConnectionLimiter};
+use orrery_telemetry::Descriptor;
 
 impl Metrics {
     /// Returns every family that a member can expose, by its name in the Prometheus text format.

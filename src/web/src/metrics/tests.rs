@@ -3,9 +3,9 @@
 use axum::http::HeaderValue;
 
 use super::*;
-use base::types::ClusterId;
-use storage::Sizes;
-use store::membership::Versions;
+use orrery_storage::Sizes;
+use orrery_tables::membership::Versions;
+use orrery_types::ClusterId;
 
 const FEATURES: &[Feature] =
     &[Feature { name: "InitialCorruptCheck", stage: "ALPHA", enabled: true }];

@@ -8,7 +8,7 @@ use std::{
 use maud::{Markup, html};
 
 use super::{html::text, timeline::RecentActivity};
-use base::proto::activity::{ActivityPoint, EventKind};
+use orrery_proto::activity::{ActivityPoint, EventKind};
 
 /// The periods that can be shown: their names, and their lengths in seconds.
 pub(super) const SPANS: [(&str, u32); 4] =
@@ -173,7 +173,7 @@ fn time_axis(recent: &RecentActivity) -> Markup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::activity::MemberActivity;
+    use orrery_proto::activity::MemberActivity;
 
     /// 2027-01-05, 13:30 UTC.
     const NOW_MS: i64 = 1_799_155_800_000;

@@ -5,10 +5,8 @@ use std::time::{Duration, Instant};
 use maud::{Markup, PreEscaped, Render, html};
 
 use super::html::{self, LINES_BYTES_MAX, history_link};
-use base::{
-    kubernetes::{self, Tag},
-    proto::{care::HistoryResponse, mvccpb::KeyValue},
-};
+use orrery_proto::{care::HistoryResponse, mvccpb::KeyValue};
+use orrery_values::Tag;
 
 /// Time after which the remaining versions are left to the next page, because rendering occupies a
 /// thread that other requests need.
@@ -63,7 +61,7 @@ fn changes(older: Option<&KeyValue>, version: &KeyValue) -> Markup {
         Tag::Unchanged | Tag::Position | Tag::Note => "faint",
     };
     let mut markup = String::new();
-    for block in kubernetes::version_diff(older, version) {
+    for block in orrery_values::version_diff(older, version) {
         // Leaves room for the old and the new value.
         if markup.len() > 2 * LINES_BYTES_MAX {
             html! { div { (html::too_long()) } }.render_to(&mut markup);
@@ -107,7 +105,7 @@ fn footer(key: &[u8], Page { history, before, older }: &Page) -> Markup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::care::KeyVersion;
+    use orrery_proto::care::KeyVersion;
 
     #[test]
     fn invisible_characters_cannot_make_a_page_large() {

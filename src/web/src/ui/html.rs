@@ -6,7 +6,7 @@ use std::fmt::Display;
 use maud::{DOCTYPE, Markup, PreEscaped, Render, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use base::kubernetes::{self, Span};
+use orrery_values::Span;
 
 /// The only script. The content security policy admits it by its hash.
 pub(super) const SCRIPT: &str = include_str!("refresh.js");
@@ -49,12 +49,12 @@ pub(super) fn refresh_script() -> Markup {
 
 /// Renders a name or message, with its invisible characters escaped.
 pub(super) fn text(text: impl Display) -> Markup {
-    html! { (kubernetes::escape(&text.to_string())) }
+    html! { (orrery_values::escape(&text.to_string())) }
 }
 
 /// Renders a key, or a part of one.
 pub(super) fn key(key: &[u8]) -> Markup {
-    html! { span.key { (kubernetes::quote(key)) } }
+    html! { span.key { (orrery_values::quote(key)) } }
 }
 
 /// Renders the lines of a value, each after `margin`. The markup ends with a note once it exceeds
@@ -64,7 +64,7 @@ pub(super) fn lines(margin: &str, text: &str) -> Markup {
     for (i, line) in text.split('\n').enumerate() {
         markup.push_str(if i > 0 { "\n" } else { "" });
         margin.render_to(&mut markup);
-        for span in kubernetes::spans(line) {
+        for span in orrery_values::spans(line) {
             if markup.len() > LINES_BYTES_MAX {
                 return html! { (PreEscaped(markup)) "\n" (too_long()) };
             }
@@ -86,7 +86,7 @@ pub(super) fn too_long() -> Markup {
 /// Renders a form for a key. Its field takes the key as it is shown, since a text field can hold
 /// neither line breaks nor arbitrary bytes.
 pub(super) fn key_form(label: &str, example: &str, key: &[u8]) -> Markup {
-    let shown = (!key.is_empty()).then(|| kubernetes::quote(key));
+    let shown = (!key.is_empty()).then(|| orrery_values::quote(key));
     html! {
         form {
             input name="q" value=[shown] aria-label=(label) placeholder=(example)

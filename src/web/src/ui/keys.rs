@@ -4,8 +4,8 @@ use indicatif::HumanBytes;
 use maud::{Markup, html};
 
 use super::html::{self, card, encode, history_link, text};
-use base::{kubernetes, proto::mvccpb::KeyValue};
-use store::mvcc::{Directory, DirectoryEntry};
+use orrery_proto::mvccpb::KeyValue;
+use orrery_tables::mvcc::{Directory, DirectoryEntry};
 
 /// Entries per page.
 pub(super) const ENTRIES_MAX: usize = 200;
@@ -69,7 +69,7 @@ fn value(kv: &KeyValue) -> Markup {
                 @if kv.lease != 0 { ", lease " (format!("{:x}", kv.lease)) }
                 ". " (history_link(&kv.key, 0, &html! { "History" }))
             }
-            code { div { (html::lines("", &kubernetes::value(&kv.key, &kv.value))) } }
+            code { div { (html::lines("", &orrery_values::value(&kv.key, &kv.value))) } }
         }
     }
 }

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 
 use super::html::{card, text};
-use base::proto::connect::{ClusterReport, Stage};
+use orrery_proto::connect::{ClusterReport, Stage};
 
 /// Renders the card, or nothing if no source cluster is connected.
 pub(super) fn section(sources: &[ClusterReport]) -> Markup {

@@ -11,13 +11,13 @@ use super::{
     migrations, tenants,
     timeline::{self, RecentActivity},
 };
-use api::grpc::slow_calls;
-use base::{
-    health::{Assessment, Finding, MemberRow, Severity, Verdict, format_age},
-    proto::{care::Mark, connect::ClusterReport, mark::now_ms, throughput::ThroughputResponse},
-    types::Identity,
+use orrery_api::grpc::slow_calls;
+use orrery_diagnosis::{Assessment, Finding, MemberRow, Severity, Verdict, format_age};
+use orrery_member::{Status, admin::Overview};
+use orrery_proto::{
+    care::Mark, connect::ClusterReport, mark::now_ms, throughput::ThroughputResponse,
 };
-use member::{Status, admin::Overview};
+use orrery_types::Identity;
 
 const KINDS_SHOWN: usize = 12;
 
@@ -148,7 +148,7 @@ fn store(PageData { status, admin, .. }: &PageData) -> Markup {
             meter value=(status.sizes.on_disk) max=(quota) aria-label="Quota usage" {}
         }
     };
-    let stat = |count: fn(&member::admin::KeyspaceStats) -> u64| {
+    let stat = |count: fn(&orrery_member::admin::KeyspaceStats) -> u64| {
         admin.stats.as_ref().map_or(text("counting"), |stats| text(HumanCount(count(stats))))
     };
     let alarms: Vec<String> = status.alarms.iter().map(|alarm| alarm.kind.name()).collect();

@@ -4,7 +4,7 @@ use indicatif::{HumanBytes, HumanCount};
 use maud::{Markup, html};
 
 use super::html::{self, card, text};
-use base::proto::throughput::{TenantUsage, ThroughputResponse};
+use orrery_proto::throughput::{TenantUsage, ThroughputResponse};
 
 /// Maximum rows per card; the busiest or fullest come first.
 const ROWS_MAX: usize = 12;

@@ -6,7 +6,7 @@ use chrono::DateTime;
 use maud::{Markup, html};
 
 use super::html::{card, text};
-use base::proto::activity::{ActivityEvent, EventKind, MemberActivity};
+use orrery_proto::activity::{ActivityEvent, EventKind, MemberActivity};
 
 /// Time within which different members observe the same event.
 const SAME_EVENT_MS: u64 = 5000;

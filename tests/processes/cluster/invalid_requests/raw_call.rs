@@ -1,6 +1,7 @@
 //! gRPC calls with raw bytes as messages.
 
-use base::proto::{
+use bytes::Bytes;
+use orrery_proto::{
     RawCodec,
     etcdserverpb::{
         CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest, HashRequest,
@@ -10,7 +11,6 @@ use base::proto::{
     v3electionpb::{LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::UnlockRequest,
 };
-use bytes::Bytes;
 use prost::Message;
 use tonic::{Request, Status, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
 

@@ -8,11 +8,11 @@ use rand::Rng;
 use tonic::Streaming;
 
 use super::{Cgroup, start_in};
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
-use testkit::{machine, members::Cluster};
+use orrery_testkit::{machine, members::Cluster};
 
 /// Fields are dropped in order, and a cgroup must be empty.
 struct Limited {

@@ -1,6 +1,6 @@
 //! Runs lock and election requests, which may wait in the background.
 
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{RangeRequest, kv_client::KvClient},
     v3electionpb::{LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{UnlockRequest, lock_client::LockClient},
@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::{LockResult, Server};
 use crate::conformance::{observer::observe, request::Request, response::Lines};
-use testkit::{
+use orrery_testkit::{
     http,
     wait::{expect, until},
 };

@@ -6,8 +6,8 @@ use http::{HeaderMap, HeaderValue};
 
 use super::{ConsistencyError, Token};
 use crate::grpc::deadline;
-use base::types::Level;
-use node::StalenessBound;
+use orrery_requests::StalenessBound;
+use orrery_types::Level;
 
 const LEVEL: &str = "x-consistency";
 /// Cosmos DB's aliases of [`LEVEL`].

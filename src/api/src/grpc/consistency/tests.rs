@@ -3,8 +3,8 @@
 use http::{HeaderName, HeaderValue};
 
 use super::*;
-use base::types::ClusterId;
-use node::StalenessBound;
+use orrery_requests::StalenessBound;
+use orrery_types::ClusterId;
 
 fn bounded(ms: Option<u64>, revisions: Option<u64>) -> Consistency {
     Consistency::Bounded(StalenessBound { time: ms.map(Duration::from_millis), revisions })

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::ConsistencyError;
-use base::types::{ClusterId, Revision};
+use orrery_types::{ClusterId, Revision};
 
 /// Either `cluster:epoch:revision`, with a hexadecimal cluster id, or a bare revision as found in
 /// any etcd response header.

@@ -10,15 +10,13 @@ use crate::grpc::{
     queue::{Queue, is_put},
     status,
 };
-use base::{
-    proto::{
-        etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest, WatchResponse},
-        mvccpb::KeyValue,
-        v3electionpb::LeaderResponse,
-    },
-    types::KeyRange,
+use orrery_proto::{
+    etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest, WatchResponse},
+    mvccpb::KeyValue,
+    v3electionpb::LeaderResponse,
 };
-use node::{Error, ReadAccess, WatchSession};
+use orrery_requests::{Error, ReadAccess, WatchSession};
+use orrery_types::KeyRange;
 
 /// The state of an observer.
 enum State {
@@ -39,7 +37,7 @@ struct Observer {
     values: VecDeque<LeaderResponse>,
     /// The leader's key has been deleted.
     deposed: bool,
-    audited: Option<node::AuditedWatch>,
+    audited: Option<orrery_requests::AuditedWatch>,
 }
 
 /// Returns the stream of leaders. As in etcd, it ends without an error if a lookup or watch fails.
@@ -159,6 +157,6 @@ fn watch(client: &Client, leader: &KeyValue, start_revision: i64) -> WatchSessio
 
 /// Returns `None` if the watch has failed or was cancelled.
 async fn next(session: &mut WatchSession) -> Option<WatchResponse> {
-    let response = session.next_response().await.map_err(node::Error::from).ok()?;
+    let response = session.next_response().await.map_err(orrery_requests::Error::from).ok()?;
     (!response.canceled).then_some(response)
 }

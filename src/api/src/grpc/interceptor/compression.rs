@@ -18,7 +18,6 @@ use tonic::Status;
 
 use super::{RpcError, frames::PREFIX};
 use crate::{compute, grpc::http_header};
-use base::memory;
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
@@ -141,7 +140,7 @@ impl MapMessages {
         if let (Transform::Compress, None, 0) = (self.transform, &self.pending, self.unchanged)
             && let Some(&[_, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
             && let length = u32::from_be_bytes(length) as usize
-            && length > memory::target() / MEMORY_DIVISOR
+            && length > orrery_memory::target() / MEMORY_DIVISOR
         {
             self.unchanged = PREFIX + length;
         }

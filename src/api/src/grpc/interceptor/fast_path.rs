@@ -23,7 +23,7 @@ use super::{
     Interceptor, compression::Encoding, frames::PREFIX, operations, or_abort, response::Call,
 };
 use crate::grpc::{ListenerDefault, RpcResult, method, redirect::RedirectScope, status};
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     TxnRequest, TxnResponse, kv_server::Kv,
 };

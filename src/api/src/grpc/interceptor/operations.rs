@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::frames::PREFIX;
 use crate::grpc::{status, validate::Invalid};
-use settings::Settings;
+use orrery_settings::Settings;
 
 /// The limit on comparisons and operations, including nested ones, as a multiple of `max-txn-ops`.
 /// It allows a full transaction of full transactions, far above real workloads.
@@ -119,7 +119,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use base::proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
+    use orrery_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
 
     static ONE_OPERATION: LazyLock<Settings> =
         LazyLock::new(|| Settings { max_txn_ops: 1, ..Settings::default() });

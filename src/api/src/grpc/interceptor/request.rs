@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::{RpcError, frames::FrameScanner};
 use crate::grpc::Metrics;
-use base::memory::{self, Reservation};
+use orrery_memory::Reservation;
 
 /// A larger message needs a reservation.
 const SMALL_BYTES: usize = 64 << 10;
@@ -61,8 +61,9 @@ impl LimitedBody {
             if size > SMALL_BYTES
                 && let Some(slot) = self.memory.upgrade()
             {
-                let reserved =
-                    memory::REQUESTS.reserve(size).ok_or(node::Error::TooManyRequests)?;
+                let reserved = orrery_memory::REQUESTS
+                    .reserve(size)
+                    .ok_or(orrery_requests::Error::TooManyRequests)?;
                 slot.get_or_init(|| reserved);
             }
             self.messages.inc();

@@ -12,12 +12,12 @@ use tower::ServiceExt;
 
 use super::*;
 use crate::grpc::{MetricsLevel, RpcResult, intercepted, require_leader::LeaderMonitor, routes};
-use base::{
-    proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server},
-    sync::watch,
-    types::MemberId,
+use orrery_concurrency::watch;
+use orrery_member::ServingMode;
+use orrery_proto::v3lockpb::{
+    LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server,
 };
-use member::ServingMode;
+use orrery_types::MemberId;
 
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 const WATCH: &str = "/grpc.health.v1.Health/Watch";
@@ -51,7 +51,7 @@ fn server_with(leader: Option<u64>, mode: ServingMode) -> Server {
         metrics: metrics.clone(),
         authorize: Arc::new(|creds, role| {
             let allowed = role != RequiredRole::Root || creds.token.as_deref() == Some("root's");
-            let outcome = if allowed { Ok(()) } else { Err(node::Error::InvalidToken) };
+            let outcome = if allowed { Ok(()) } else { Err(orrery_requests::Error::InvalidToken) };
             Box::pin(std::future::ready(outcome))
         }),
         audit: None,
@@ -66,7 +66,7 @@ struct BusyLock;
 
 impl lock_server::Lock for BusyLock {
     async fn lock(&self, _: tonic::Request<LockRequest>) -> RpcResult<LockResponse> {
-        node::redirect::begin_effect();
+        orrery_requests::redirect::begin_effect();
         std::future::pending().await
     }
 

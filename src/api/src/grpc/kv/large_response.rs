@@ -23,18 +23,16 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Response;
 
 use crate::grpc::{RpcResult, offload, status};
-use base::{
-    memory::{self, Reservation},
-    proto::{
-        etcdserverpb::{
-            RangeRequest, RangeResponse, TxnRequest, TxnResponse, range_request::SortTarget,
-            response_op::Response as Operation,
-        },
-        mvccpb::KeyValue,
+use orrery_memory::Reservation;
+use orrery_proto::{
+    etcdserverpb::{
+        RangeRequest, RangeResponse, TxnRequest, TxnResponse, range_request::SortTarget,
+        response_op::Response as Operation,
     },
+    mvccpb::KeyValue,
 };
-use state_machine::View;
-use store::mvcc::{self, Pager};
+use orrery_state_machine::View;
+use orrery_tables::mvcc::{self, Pager};
 
 /// Total bytes of first-pass pages that may be cached. Enough to read most lists only once, and
 /// small compared to a member's other memory use.
@@ -55,7 +53,7 @@ static VALUE_SORT: Semaphore = Semaphore::const_new(1);
 /// Opens a view of the current state. A slow client must not pin an old view, which would keep
 /// deleted data on disk.
 pub(super) type OpenView =
-    Arc<dyn Fn() -> BoxFuture<'static, Result<View, node::Error>> + Send + Sync>;
+    Arc<dyn Fn() -> BoxFuture<'static, Result<View, orrery_requests::Error>> + Send + Sync>;
 
 /// A response in which the keys of large ranges are deferred.
 pub(super) struct PagedRead<T> {
@@ -121,7 +119,7 @@ pub(super) fn read_txn(
     let (mut deferred, mut bytes) = (Vec::new(), 0);
     let response = view.keys().txn_with(request, &mut |range| {
         // In-process callers read at most two keys, and cannot receive deferred ones.
-        let may_hold = deferred.len() < 2 || bytes < memory::target() / TXN_DIVISOR;
+        let may_hold = deferred.len() < 2 || bytes < orrery_memory::target() / TXN_DIVISOR;
         let (response, keys) = read(&view, range, may_hold)?;
         bytes += response.encoded_len();
         deferred.push(keys);
@@ -168,7 +166,7 @@ impl PagedKeys {
         }
         let permit = u32::try_from(bytes).ok().and_then(|bytes| CACHE.try_acquire_many(bytes).ok());
         let cached = CACHE_BYTES_MAX as usize - CACHE.available_permits();
-        match permit.filter(|_| cached <= memory::target() / 16) {
+        match permit.filter(|_| cached <= orrery_memory::target() / 16) {
             Some(permit) => self.cached.push_back((page.encode_to_vec().into(), permit)),
             None => self.rest = Some(start),
         }
@@ -324,11 +322,11 @@ pub(crate) fn splice(response: axum::response::Response) -> axum::response::Resp
 
 /// Reserves `held` bytes, and what a connection holds of pages of `page` bytes.
 pub(super) fn reserve(held: usize, page: usize) -> Result<Reservation, mvcc::Error> {
-    memory::RESPONSES.reserve(BUFFER_BYTES + held + 2 * page).ok_or(mvcc::Error::TOO_LARGE)
+    orrery_memory::RESPONSES.reserve(BUFFER_BYTES + held + 2 * page).ok_or(mvcc::Error::TOO_LARGE)
 }
 
 impl PartQueue {
-    fn new(parts: VecDeque<Part>, views: OpenView) -> Result<PartQueue, node::Error> {
+    fn new(parts: VecDeque<Part>, views: OpenView) -> Result<PartQueue, orrery_requests::Error> {
         let (mut held, mut page) = (0, 0);
         for part in &parts {
             match part {

@@ -17,8 +17,8 @@ use tokio::{sync::Semaphore, time::Instant};
 use tonic::Status;
 
 use crate::grpc::offload;
-use node::Error;
-use store::mvcc;
+use orrery_requests::Error;
+use orrery_tables::mvcc;
 
 /// A faster read is not checked for disk I/O, which saves a system call.
 const SLOW: Duration = Duration::from_micros(100);
@@ -99,7 +99,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use base::types::Revision;
+    use orrery_types::Revision;
 
     /// Runs a read that takes `time` on the paused clock if it is inline. Returns whether it was.
     async fn is_inline(reads: &PointReads, time: Duration) -> bool {
@@ -176,7 +176,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file_system = statfs(dir.path()).unwrap().filesystem_type();
         if ![EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC].contains(&file_system) {
-            return testkit::machine::skip("page cache misses: TMPDIR must be ext4 or XFS");
+            return orrery_testkit::machine::skip("page cache misses: TMPDIR must be ext4 or XFS");
         }
         let path = dir.path().join("file");
         fs::write(&path, [7; 4096]).unwrap();

@@ -12,15 +12,13 @@ use tonic::Status;
 
 use super::large_response::{OpenView, reserve};
 use crate::grpc::offload;
-use base::{
-    memory::Reservation,
-    proto::{
-        etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
-        mvccpb::KeyValue,
-    },
+use orrery_memory::Reservation;
+use orrery_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
+    mvccpb::KeyValue,
 };
-use state_machine::View;
-use store::mvcc::{self, Pager};
+use orrery_state_machine::View;
+use orrery_tables::mvcc::{self, Pager};
 
 pub type RangeStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 

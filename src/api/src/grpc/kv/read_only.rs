@@ -1,6 +1,6 @@
 //! Helpers for read-only transactions, which are served from a view and bypass the log.
 
-use base::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op::Request};
+use orrery_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op::Request};
 
 /// Returns whether the transaction reads only single keys.
 pub(super) fn is_short(txn: &TxnRequest) -> bool {
@@ -23,8 +23,8 @@ fn range(operation: &RequestOp) -> Option<&RangeRequest> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest};
-    use store::mvcc::txn::is_serializable;
+    use orrery_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest};
+    use orrery_tables::mvcc::txn::is_serializable;
 
     fn get(key: &'static str, serializable: bool) -> Request {
         Request::RequestRange(RangeRequest { key: key.into(), serializable, ..Default::default() })

@@ -10,16 +10,14 @@ use super::{
     large_response::{self, CACHE, CACHE_BYTES_MAX, OpenView},
     range_stream::Chunks,
 };
-use base::{
-    proto::etcdserverpb::{
-        RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
-        range_request::SortTarget, request_op::Request,
-    },
-    types::Revision,
+use orrery_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, range_request::SortTarget,
+    request_op::Request,
 };
-use state_machine::View;
-use storage::{Location, Storage};
-use store::mvcc::{self, Head, WriteTxn, compaction};
+use orrery_state_machine::View;
+use orrery_storage::{Location, Storage};
+use orrery_tables::mvcc::{self, Head, WriteTxn, compaction};
+use orrery_types::Revision;
 
 /// Creates a store with `keys` keys, whose values are large enough to fill several pages.
 fn storage(keys: usize) -> Storage {
@@ -197,6 +195,10 @@ fn cancelled_read_stops() {
         let view = view(&storage);
         drop(view.keys().snapshot().cancel_on_drop());
         let read = large_response::read_range(view, &request).map(|read| read.response.count);
-        assert_eq!(read, Err(mvcc::Error::Storage(storage::Error::Cancelled)), "{request:?}");
+        assert_eq!(
+            read,
+            Err(mvcc::Error::Storage(orrery_storage::Error::Cancelled)),
+            "{request:?}"
+        );
     }
 }

@@ -5,12 +5,12 @@ use tonic::Response;
 
 use super::{Kv, RangeStream};
 use crate::grpc::{RpcResult, offload};
-use base::proto::etcdserverpb::{
+use orrery_proto::etcdserverpb::{
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
-use node::{Error, Freshness, PresentedCredentials};
-use source_client::ResponseStream;
-use state_machine::{Authorizer, AuthzError};
+use orrery_requests::{Error, Freshness, PresentedCredentials};
+use orrery_source_client::ResponseStream;
+use orrery_state_machine::{Authorizer, AuthzError};
 
 impl Kv {
     pub(super) async fn source_range(

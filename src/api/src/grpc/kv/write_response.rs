@@ -5,13 +5,13 @@ use tonic::Status;
 
 use super::Kv;
 use crate::grpc::offload::offload;
-use base::{
-    memory::{self, Reservation},
-    proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest, request_op::Request},
-    types::KeyRange,
+use orrery_memory::Reservation;
+use orrery_proto::etcdserverpb::{
+    DeleteRangeRequest, RangeRequest, TxnRequest, request_op::Request,
 };
-use node::Freshness;
-use store::mvcc;
+use orrery_requests::Freshness;
+use orrery_tables::mvcc;
+use orrery_types::KeyRange;
 
 /// A response of at most this many keys, as for a compare-and-swap or a lock, needs no reservation.
 const SMALL_KEYS: usize = 3;
@@ -98,7 +98,7 @@ impl Reads {
 impl Kv {
     /// Reserves memory for the results of `reads` and their encoding, unless they are small.
     pub(super) async fn reserve(&self, reads: Reads) -> Result<Option<Reservation>, Status> {
-        let (keys, limit) = (reads.keys_max(), memory::response_bytes_max());
+        let (keys, limit) = (reads.keys_max(), orrery_memory::response_bytes_max());
         let small = limit / SMALL_DIVISOR;
         if keys <= SMALL_KEYS || keys.saturating_mul(self.settings.max_request_bytes) <= small {
             return Ok(None);
@@ -112,7 +112,9 @@ impl Kv {
         let _guard = view.keys().snapshot().cancel_on_drop();
         let reserve = move || match reads.measure(view.keys(), limit)? {
             bytes if bytes <= small => Ok(None),
-            bytes => memory::RESPONSES.reserve(2 * bytes).map(Some).ok_or(mvcc::Error::TOO_LARGE),
+            bytes => {
+                orrery_memory::RESPONSES.reserve(2 * bytes).map(Some).ok_or(mvcc::Error::TOO_LARGE)
+            }
         };
         // Metered like any read, so that a rejected request is charged for its scan.
         Box::pin(offload(reserve)).await

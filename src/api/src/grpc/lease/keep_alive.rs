@@ -15,7 +15,7 @@ use std::{
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tonic::Status;
 
-use base::proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use orrery_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// Maximum concurrent renewals per stream. Concurrent renewals share a round trip to the leader.
 const RENEWALS_IN_FLIGHT: usize = 1024;

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use http::HeaderValue;
 use prometheus_client::metrics::counter::Counter;
 
-use base::telemetry::{Family, Registrar};
+use orrery_telemetry::{Family, Registrar};
 
 /// Maximum distinct versions. Further ones are counted as `other`, since series are never removed.
 const VERSIONS_MAX: usize = 32;

@@ -10,9 +10,9 @@ use std::{
 
 use tokio::time::timeout;
 
-use base::sync::watch;
-use node::{HealthState, Service, WatchHub};
-use watch_hub::RetainedHistory;
+use orrery_concurrency::watch;
+use orrery_requests::{HealthState, Service, WatchHub};
+use orrery_watch_hub::RetainedHistory;
 
 /// Time after the member's recovery for a client to log in, reopen its stream and catch up.
 const RESUME_TIME: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
 //! Tests of the request log format.
 
 use super::*;
-use base::proto::etcdserverpb::{Compare, RequestOp, request_op::Request as Op};
+use orrery_proto::etcdserverpb::{Compare, RequestOp, request_op::Request as Op};
 
 #[test]
 fn formats_requests_without_values() {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use super::*;
-use base::types::{LeaseId, MemberId, Revision, Version};
-use node::Consistency;
-use state_machine::Rejection;
-use store::{membership, mvcc};
+use orrery_requests::Consistency;
+use orrery_state_machine::Rejection;
+use orrery_tables::{membership, mvcc};
+use orrery_types::{LeaseId, MemberId, Revision, Version};
 
 /// The expected statuses, one `code: message` per line.
-const GOLDEN: &str = include_str!("../../../../tests/golden/errors.txt");
+const GOLDEN: &str = include_str!("../../../../../tests/golden/errors.txt");
 
 #[test]
 fn statuses_match_golden_file() {
@@ -33,9 +33,9 @@ fn statuses_match_golden_file() {
 }
 
 fn node_errors() -> Vec<Status> {
-    use node::Error;
+    use orrery_requests::Error;
     let revision = Revision::EMPTY_STORE;
-    let storage = || storage::Error::Engine("IO error: /secret/path".to_owned());
+    let storage = || orrery_storage::Error::Engine("IO error: /secret/path".to_owned());
     [
         Error::Mvcc(mvcc::Error::Compacted(revision)),
         Error::Mvcc(mvcc::Error::FutureRevision(revision)),
@@ -99,7 +99,7 @@ fn rejections() -> Vec<Status> {
         Rejection::Corrupt,
         Rejection::Malformed("no operation"),
     ]
-    .map(|rejection| Status::from(node::Error::Rejected(rejection)))
+    .map(|rejection| Status::from(orrery_requests::Error::Rejected(rejection)))
     .to_vec()
 }
 
@@ -119,12 +119,12 @@ fn membership_errors() -> Vec<Status> {
         Reason::DowngradeInProgress,
         Reason::NoDowngrade,
     ]
-    .map(|err| Status::from(node::Error::Rejected(Rejection::Cluster(err))))
+    .map(|err| Status::from(orrery_requests::Error::Rejected(Rejection::Cluster(err))))
     .to_vec()
 }
 
 fn auth_errors() -> Vec<Status> {
-    use store::auth::Rejection as Reason;
+    use orrery_tables::auth::Rejection as Reason;
     [
         Reason::RootUserNotFound,
         Reason::RootRoleNotGranted,
@@ -144,14 +144,14 @@ fn auth_errors() -> Vec<Status> {
         Reason::AuthenticationFailed,
         Reason::NoPasswordUser,
     ]
-    .map(|err| Status::from(node::Error::Rejected(Rejection::Auth(err))))
+    .map(|err| Status::from(orrery_requests::Error::Rejected(Rejection::Auth(err))))
     .to_vec()
 }
 
 #[test]
 fn watch_cancel_reason_includes_code() {
-    let denied = store::auth::Rejection::PermissionDenied;
-    let status = Status::from(node::Error::Rejected(Rejection::Auth(denied)));
+    let denied = orrery_tables::auth::Rejection::PermissionDenied;
+    let status = Status::from(orrery_requests::Error::Rejected(Rejection::Auth(denied)));
     let expected = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
     assert_eq!(cancel_reason(&status), expected);
 }

@@ -16,10 +16,8 @@ use std::{
 use bytes::Bytes;
 
 use crate::grpc::validate::Invalid;
-use base::{
-    proto::etcdserverpb::{RequestOp, request_op::Request},
-    types::KeyRange,
-};
+use orrery_proto::etcdserverpb::{RequestOp, request_op::Request};
+use orrery_types::KeyRange;
 
 /// Checks the operations of one branch, nested transactions included, in `O(n log² n)`.
 pub(super) fn check(branch: &[RequestOp]) -> Result<(), Invalid> {

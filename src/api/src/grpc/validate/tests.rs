@@ -1,7 +1,7 @@
 //! Tests of request validation and error precedence.
 
 use super::*;
-use base::proto::{
+use orrery_proto::{
     command::{Command, command::Operation},
     etcdserverpb::Compare,
 };

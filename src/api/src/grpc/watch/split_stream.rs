@@ -9,15 +9,15 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::grpc::status;
-use base::proto::etcdserverpb::{
+use orrery_migration::RequestRouter;
+use orrery_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
-use migration::RequestRouter;
-use node::{Error, WatchSession};
-use source_client::ResponseStream;
-use state_machine::Rejection;
-use store::migration::{Rejection as StandbyError, Side};
-use watch_hub::{DUPLICATE_ID, INVALID_WATCH_ID};
+use orrery_requests::{Error, WatchSession};
+use orrery_source_client::ResponseStream;
+use orrery_state_machine::Rejection;
+use orrery_tables::migration::{Rejection as StandbyError, Side};
+use orrery_watch_hub::{DUPLICATE_ID, INVALID_WATCH_ID};
 
 /// Maximum requests queued for the source. Exceeding it closes the client's stream.
 const REQUESTS_MAX: usize = 1024;
@@ -88,8 +88,10 @@ impl SplitStream {
         // Queue the request before opening: etcd sends no headers until its first response.
         let (requests, rx) = mpsc::channel(REQUESTS_MAX);
         requests.try_send(request).map_err(|_| Error::TooManyRequests)?;
-        let stream =
-            self.router.forward_stream(source_client::WATCH, ReceiverStream::new(rx)).await?;
+        let stream = self
+            .router
+            .forward_stream(orrery_source_client::WATCH, ReceiverStream::new(rx))
+            .await?;
         self.upstream = Some((requests, stream));
         Ok(())
     }

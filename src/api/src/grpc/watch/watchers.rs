@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tonic::Status;
 
 use crate::grpc::{error::RpcError, status};
-use base::{proto::etcdserverpb::WatchResponse, types::KeyRange};
-use node::{AuditedWatch, Error, ReadAccess};
-use store::auth::Rejection;
+use orrery_proto::etcdserverpb::WatchResponse;
+use orrery_requests::{AuditedWatch, Error, ReadAccess};
+use orrery_tables::auth::Rejection;
+use orrery_types::KeyRange;
 
 /// A watcher that has passed admission.
 pub(super) struct Admitted {

@@ -15,14 +15,12 @@ use crate::history::{
     reader::{Cluster, State},
     scope::prefix_range,
 };
-use base::{
-    kubernetes::{ENCRYPTED_PREFIX, Object, RangeAllocation, quote},
-    proto::mvccpb::KeyValue,
-    tool::{
-        client::rpc_failure,
-        failure::{Failure, failed},
-    },
+use orrery_cli::{
+    client::rpc_failure,
+    failure::{Failure, failed},
 };
+use orrery_proto::mvccpb::KeyValue;
+use orrery_values::{ENCRYPTED_PREFIX, Object, RangeAllocation, quote};
 
 const SERVICES: &str = "services/specs/";
 const NODES: &str = "minions/";

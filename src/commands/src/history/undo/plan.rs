@@ -10,7 +10,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::history::changes::KeyChange;
-use base::{encryption::ScratchFile, proto::mvccpb::KeyValue, tool};
+use orrery_encryption::ScratchFile;
+use orrery_proto::mvccpb::KeyValue;
 
 /// Size above which the plan spills to disk.
 const MEMORY_BYTES: usize = 8 << 20;
@@ -47,7 +48,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new() -> Plan {
-        let file = ScratchFile::new(&tool::temp_dir(), MEMORY_BYTES);
+        let file = ScratchFile::new(&orrery_cli::temp_dir(), MEMORY_BYTES);
         Plan { file, count: 0, sorted: Vec::new(), cursor: None }
     }
 

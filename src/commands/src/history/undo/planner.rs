@@ -8,14 +8,12 @@ use crate::history::{
     reader::{Cluster, State},
     scope::Scope,
 };
-use base::{
-    kubernetes::{Object, quote},
-    proto::{
-        etcdserverpb::{LeaseTimeToLiveRequest, lease_client::LeaseClient},
-        mvccpb::KeyValue,
-    },
-    tool::{client::rpc_failure, failure::Failure},
+use orrery_cli::{client::rpc_failure, failure::Failure};
+use orrery_proto::{
+    etcdserverpb::{LeaseTimeToLiveRequest, lease_client::LeaseClient},
+    mvccpb::KeyValue,
 };
+use orrery_values::{Object, quote};
 
 /// The keys in Kubernetes' registry that have leases: Events, and the API servers' own addresses.
 /// Some expire in almost every period.

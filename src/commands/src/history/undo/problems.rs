@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::kubernetes::quote;
+use orrery_values::quote;
 
 /// Maximum keys listed in the error. Standard output lists all of them.
 const LISTED_MAX: u64 = 20;

@@ -11,28 +11,22 @@ use super::{
     Problems,
     plan::{Plan, Write},
 };
-use crate::{
-    history::{changes::content, reader::Cluster},
+use crate::history::{changes::content, reader::Cluster};
+use orrery_cli::{
+    client::rpc_failure,
+    failure::{Failure, failed},
     progress::Progress,
+    report::Report,
 };
-use base::proto::EtcdError;
-use base::{
-    kubernetes,
-    proto::{
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp,
-            TxnRequest,
-            compare::{CompareTarget, TargetUnion},
-            request_op::Request,
-            response_op::Response,
-        },
-        mvccpb::KeyValue,
+use orrery_proto::{
+    EtcdError,
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+        response_op::Response,
     },
-    tool::{
-        client::rpc_failure,
-        failure::{Failure, failed},
-        report::Report,
-    },
+    mvccpb::KeyValue,
 };
 
 /// Batch limits of a transaction, well below the defaults of `--max-txn-ops` and
@@ -162,8 +156,8 @@ impl Writer<'_> {
             Ok(false) => CHANGED.to_owned(),
             Err(status) => format!("failed to write ({})", status.message()),
         };
-        let text = format!("left    {}\n", kubernetes::quote(&write.key));
-        let json = || json!({ "key": kubernetes::key(&write.key), "reason": reason });
+        let text = format!("left    {}\n", orrery_values::quote(&write.key));
+        let json = || json!({ "key": orrery_values::key(&write.key), "reason": reason });
         self.progress.print(&self.report.item(text, json));
         self.problems.add(reason, &write.key);
     }

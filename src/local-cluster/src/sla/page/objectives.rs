@@ -9,7 +9,7 @@ use crate::sla::{
     probe::Op,
     summary::{HOUR, Row, Summary},
 };
-use base::types::Level;
+use orrery_types::Level;
 
 /// A table row: its name, Cosmos DB's figure for multi-region accounts with one write region, and a
 /// function that extracts the measured value.

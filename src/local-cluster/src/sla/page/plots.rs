@@ -12,7 +12,7 @@ use crate::sla::{
     run::History,
     stats::{NANOS, nearest_rank},
 };
-use base::types::Level;
+use orrery_types::Level;
 
 /// Maximum windows per plot. More would be narrower than the plot's lines.
 const WINDOWS: f64 = 360.0;

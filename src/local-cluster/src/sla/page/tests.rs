@@ -8,7 +8,7 @@ use crate::sla::{
     read_mode::ReadModes,
     run::{Fault, Region, Run},
 };
-use base::types::Level;
+use orrery_types::Level;
 
 const HOSTILE: &str = "</script><script>alert('\"&\u{202e}')</script>";
 

@@ -8,7 +8,7 @@ use std::{
 use anyhow::bail;
 use serde::{Deserialize, Serialize};
 
-use base::tool::find_binary;
+use orrery_cli::find_binary;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Binary {

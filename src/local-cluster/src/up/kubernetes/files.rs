@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 
 use super::{ControlPlane, Master};
 use crate::cluster_dir::{ClusterDir, KUBECONFIG, KUBERNETES, State};
-use base::fs::ignore_not_found;
+use orrery_fs::ignore_not_found;
 
 /// Path of the kwok configuration, relative to the cluster directory.
 pub(super) const KWOK: &str = "kubernetes/kwok.yaml";
 
 /// The kwok stages that simulate a kubelet.
-const STAGES: &str = include_str!("../../../../deploy/kubernetes/kwok.yaml");
+const STAGES: &str = include_str!("../../../../../deploy/kubernetes/kwok.yaml");
 
 /// Returns the relative path of a region's kubeconfig, named as in aks-engine.
 pub(crate) fn kubeconfig(region: &str) -> PathBuf {

@@ -9,7 +9,6 @@ use crate::up::{
     log::Log,
     model::{self, get_str, get_u64, object},
 };
-use base::region;
 
 const PROFILES: &str = "agentPoolProfiles";
 
@@ -61,11 +60,11 @@ pub(super) fn parse(document: &Value, log: &Log) -> anyhow::Result<Vec<Pool>> {
         let profile = object(profile, &path)?;
         let missing = |name: &str| model::Error::Missing { path: format!("{path}.{name}") };
         let name = get_str(profile, &path, "name")?.ok_or_else(|| missing("name"))?;
-        let is_label = region::is_valid_name(name) && !name.starts_with('-');
+        let is_label = orrery_region_policy::is_valid_name(name) && !name.starts_with('-');
         ensure!(
             is_label && name.len() <= NAME_LENGTH_MAX,
             "{path}.name {name:?}: {}, no leading -, at most {NAME_LENGTH_MAX} characters",
-            region::NAME_RULE
+            orrery_region_policy::NAME_RULE
         );
         ensure!(pools.iter().all(|pool| pool.name != name), "{path}.name: {name} is listed twice");
         let count = get_u64(profile, &path, "count")?.ok_or_else(|| missing("count"))?;

@@ -2,8 +2,8 @@
 
 use super::*;
 
-const ARTICLE: &str = include_str!("../../../../tests/fixtures/api-model/article.json");
-const BROKEN: &str = include_str!("../../../../tests/fixtures/api-model/broken.json");
+const ARTICLE: &str = include_str!("../../../../../tests/fixtures/api-model/article.json");
+const BROKEN: &str = include_str!("../../../../../tests/fixtures/api-model/broken.json");
 
 #[test]
 fn parses_aks_engine_example() {

@@ -14,9 +14,10 @@ use crate::{
     region::Regions,
     status::StatusHandle,
 };
-use base::sync::watch;
-use migration::{MigrationSender, Migrations, RequestRouter, RouterDeps};
-use node::{
+use orrery_concurrency::watch;
+use orrery_migration::{MigrationSender, Migrations, RequestRouter, RouterDeps};
+use orrery_raft::Raft;
+use orrery_requests::{
     audit::{AuditDeps, Auditor},
     auth::{self, Authenticator},
     health::HealthMonitor,
@@ -29,9 +30,8 @@ use node::{
     snapshot::SnapshotExporter,
     version::{VersionMonitor, downgrade::Downgrades, format_upgrade::FormatUpgrader},
 };
-use raft::Raft;
-use storage::Storage;
-use watch_hub::WatchHub;
+use orrery_storage::Storage;
+use orrery_watch_hub::WatchHub;
 
 /// The handles of a member's components, and their background tasks.
 pub(super) struct Handles {
@@ -110,7 +110,8 @@ impl Handles {
             auth,
             admission,
         };
-        let migration = migration::run(migration_deps(options, raft, state, &node), rx).boxed();
+        let migration =
+            orrery_migration::run(migration_deps(options, raft, state, &node), rx).boxed();
         let serving = [proposals.boxed(), reads.boxed(), renewals.boxed(), routing, admin_task];
         let others = [monitor, migration, limiter_task.boxed(), audit_task];
         let tasks = serving.into_iter().chain(others).collect();
@@ -217,9 +218,9 @@ fn migration_deps(
     raft: &Raft,
     state: &AppliedState,
     node: &Node,
-) -> migration::MigrationDeps {
-    migration::MigrationDeps {
-        rebuild: migration::RebuildConfig::new(
+) -> orrery_migration::MigrationDeps {
+    orrery_migration::MigrationDeps {
+        rebuild: orrery_migration::RebuildConfig::new(
             options.admin.rebuild_source_with.as_deref(),
             options.admin.scratch.as_deref(),
             options.admin.keys.as_ref(),

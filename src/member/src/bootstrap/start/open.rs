@@ -10,17 +10,15 @@ use crate::{
     memory::MemoryTuner,
     recovery,
 };
-use base::{
-    proto::etcdserverpb::Member,
-    telemetry::METRICS,
-    types::{LogId, Version},
-};
-use raft::StartError;
-use raft_log::{Log, LogReader, Writer};
-use state_machine::StateMachine;
-use storage::{Format, Storage};
-use store::membership::Members;
-use watch_hub::WatchHub;
+use orrery_proto::etcdserverpb::Member;
+use orrery_raft::StartError;
+use orrery_raft_log::{Log, LogReader, Writer};
+use orrery_state_machine::StateMachine;
+use orrery_storage::{Format, Storage};
+use orrery_tables::membership::Members;
+use orrery_telemetry::METRICS;
+use orrery_types::{LogId, Version};
+use orrery_watch_hub::WatchHub;
 
 /// The open store and Raft log of a member.
 pub(super) struct OpenedStorage {
@@ -40,7 +38,7 @@ impl OpenedStorage {
             Log::accept_lost_segments(options.files.clone(), &options.log)?;
         }
         let storage = open_state(options)?.with_scope(roles::scope(options));
-        storage::observe_writes(|took| METRICS.disk.commit.observe(took));
+        orrery_storage::observe_writes(|took| METRICS.disk.commit.observe(took));
         let members = Members::read(&storage.snapshot())?;
         check_version(&options.version, members.versions.cluster)?;
         roles::check(options, &members)?;
@@ -49,14 +47,14 @@ impl OpenedStorage {
         }
         // A store that was never flushed is empty, and the log had all of its data.
         let is_unflushed = options.had_store && storage.durable().is_none();
-        let needs_log = raft::needs_log(storage.durable())
+        let needs_log = orrery_raft::needs_log(storage.durable())
             || is_unflushed && options.force_new_cluster.is_none();
         if needs_log && Log::is_absent(&*options.files, &options.log) {
             return Err(StartError::LogMissing(options.log.dir.clone()));
         }
         let files = Arc::new(MeteredFileSystem(options.files.clone()));
         let (log, writer) = Log::open(files, options.log.clone()).map_err(|error| match error {
-            raft_log::Error::SegmentLost { file } => StartError::LogMissing(file),
+            orrery_raft_log::Error::SegmentLost { file } => StartError::LogMissing(file),
             error => error.into(),
         })?;
         if !log.can_replay_after(storage.durable())? {
@@ -77,10 +75,10 @@ impl OpenedStorage {
 /// replayed as after a crash.
 fn open_state(options: &Options) -> Result<Storage, StartError> {
     let Some(dir) = &options.state_dir else {
-        return Ok(Storage::open(storage::Location::Memory)?);
+        return Ok(Storage::open(orrery_storage::Location::Memory)?);
     };
     let format = Format::from_number(options.settings.store_format).unwrap_or(Format::NEWEST);
-    let location = storage::Location::WithKeys(dir, &options.log.keys);
+    let location = orrery_storage::Location::WithKeys(dir, &options.log.keys);
     let err = match Storage::open_as(location, format) {
         Ok(storage) => return Ok(storage),
         Err(err) => err,

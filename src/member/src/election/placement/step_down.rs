@@ -6,8 +6,8 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::Placement;
-use base::telemetry::METRICS;
-use node::health::StepDown;
+use orrery_requests::health::StepDown;
+use orrery_telemetry::METRICS;
 
 /// The wait after a failed transfer doubles up to this, since each attempt pauses writes.
 const RETRY_MAX: Duration = Duration::from_secs(30);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::types::MemberId;
+use orrery_types::MemberId;
 
 /// A member's HashKV result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,13 +5,11 @@ use std::collections::BTreeSet;
 use sha2::{Digest, Sha256};
 
 use super::MemberList;
-use base::{
-    network::PeerUrl,
-    proto::etcdserverpb::Member,
-    types::{ClusterId, Identity, MemberId},
-};
-use raft::transport::{DataSource, Offer, PeerState};
-use store::membership::{Role, ids};
+use orrery_net::PeerUrl;
+use orrery_proto::etcdserverpb::Member;
+use orrery_raft::transport::{DataSource, Offer, PeerState};
+use orrery_tables::membership::{Role, ids};
+use orrery_types::{ClusterId, Identity, MemberId};
 
 /// The result of polling one listed member.
 pub(super) struct Answer {

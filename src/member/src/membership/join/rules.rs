@@ -9,8 +9,10 @@ use std::{
     time::Duration,
 };
 
-use base::{network::PeerUrl, proto::care::JoinRequest, types::MemberId};
-use store::membership::{MemberRow, Members, Role, ids};
+use orrery_net::PeerUrl;
+use orrery_proto::care::JoinRequest;
+use orrery_tables::membership::{MemberRow, Members, Role, ids};
+use orrery_types::MemberId;
 
 pub(super) const CATCHING_UP: &str = "the learner is catching up";
 pub(in crate::membership) const NOT_WANTED: &str =

@@ -9,16 +9,15 @@ use tracing::{info, warn};
 use self::rules::Step;
 use super::{JoinCoordinator, RETRY_INTERVAL, STEP_TIMEOUT};
 use crate::admin_rpc::AdminRpcError;
-use base::{
-    proto::{
-        care::{SetMembersRequest, SetMembersResponse, admin_peer_request::Query},
-        command::{WantedSet, command::Operation},
-        etcdserverpb::MemberRemoveRequest,
-    },
-    types::{Format, MemberId},
+use orrery_proto::{
+    Format,
+    care::{SetMembersRequest, SetMembersResponse, admin_peer_request::Query},
+    command::{WantedSet, command::Operation},
+    etcdserverpb::MemberRemoveRequest,
 };
-use node::{Error, leadership::transfer_leader};
-use store::membership::{Members, history};
+use orrery_requests::{Error, leadership::transfer_leader};
+use orrery_tables::membership::{Members, history};
+use orrery_types::MemberId;
 
 impl JoinCoordinator {
     /// Passes a request to the leader's [`JoinCoordinator::set_members`].

@@ -3,12 +3,10 @@
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::*;
-use base::{
-    proto::command::{Command, command::Operation},
-    types::LogId,
-};
-use state_machine::{Entry, Payload, Reply, StateMachine};
-use storage::{Location, Storage};
+use orrery_proto::command::{Command, command::Operation};
+use orrery_state_machine::{Entry, Payload, Reply, StateMachine};
+use orrery_storage::{Location, Storage};
+use orrery_types::LogId;
 
 struct Store(Storage, StateMachine);
 

@@ -15,9 +15,9 @@ use crate::{
         handshake::{self, FORMAT, Hello, MAGIC},
     },
 };
-use base::network::{self, Address};
+use orrery_net::Address;
 
-async fn dial(node: &Node) -> network::Stream {
+async fn dial(node: &Node) -> orrery_net::Stream {
     let Address::Tcp { host, port } = &node.url.address else { panic!("not TCP") };
     Box::new(TcpStream::connect((host.as_str(), *port)).await.unwrap())
 }
@@ -35,7 +35,7 @@ fn hello(target: &Node) -> Hello {
 }
 
 /// Reads until the peer closes the connection. Panics if it stays open.
-async fn read_to_end(stream: &mut network::Stream) -> String {
+async fn read_to_end(stream: &mut orrery_net::Stream) -> String {
     let mut received = Vec::new();
     let read = timeout(TIMEOUT, stream.read_to_end(&mut received)).await;
     let _ = read.expect("connection is closed"); // may be a reset

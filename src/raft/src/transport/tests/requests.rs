@@ -10,7 +10,7 @@ use crate::{
     message::Message,
     transport::handshake::{FORMAT, HelloReply, Preface, sniff},
 };
-use base::network::Network;
+use orrery_net::Network;
 
 fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())

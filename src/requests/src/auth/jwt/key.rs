@@ -13,8 +13,8 @@ use aws_lc_rs::{
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 
 use super::{Error, Files};
-use base::small_file;
-use base::tls::{self, KeyKind};
+use orrery_input::small_file;
+use orrery_tls::KeyKind;
 
 type Verifier = &'static dyn VerificationAlgorithm;
 
@@ -144,7 +144,7 @@ impl Key {
         let public = match public {
             None => None,
             Some((path, content)) => {
-                let public = tls::public_key(&content).filter(|public| public.kind == kind);
+                let public = orrery_tls::public_key(&content).filter(|public| public.kind == kind);
                 Some(public.ok_or_else(|| bad_key(path))?.bits)
             }
         };

@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-use store::auth::Rejection;
+use orrery_tables::auth::Rejection;
 
 pub(super) fn from_rejection(rejection: Rejection) -> (Code, &'static str) {
     use Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unknown};

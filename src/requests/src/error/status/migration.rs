@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-use store::migration::Rejection;
+use orrery_tables::migration::Rejection;
 
 pub(super) fn from_rejection(rejection: &Rejection) -> (Code, String) {
     let code = match rejection {
@@ -24,13 +24,16 @@ pub(super) fn from_rejection(rejection: &Rejection) -> (Code, String) {
 }
 
 /// Converts a source cluster error. A status returned by the source is passed on unchanged.
-pub(super) fn from_source(error: source_client::Error) -> (Code, String) {
+pub(super) fn from_source(error: orrery_source_client::Error) -> (Code, String) {
     let text = match error {
-        source_client::Error::Rejected { code, message } => return (Code::from(code), message),
-        source_client::Error::NoResponse(_) => {
+        orrery_source_client::Error::Rejected { code, message } => {
+            return (Code::from(code), message);
+        }
+        orrery_source_client::Error::NoResponse(_) => {
             "etcdserver: request timed out, possibly due to connection lost".to_owned()
         }
-        source_client::Error::Invalid(reason) | source_client::Error::Unsent(reason) => {
+        orrery_source_client::Error::Invalid(reason)
+        | orrery_source_client::Error::Unsent(reason) => {
             format!("etcdserver: the source of this standby cannot be reached: {reason}")
         }
     };

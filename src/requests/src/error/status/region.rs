@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-use base::region::Rejection;
+use orrery_region_policy::Rejection;
 
 pub(super) fn code(rejection: &Rejection) -> Code {
     match rejection {

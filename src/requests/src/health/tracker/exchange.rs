@@ -2,7 +2,8 @@
 
 use super::{Tracker, millis};
 use crate::health::limits::Limits;
-use base::{proto::health::HealthReport, types::MemberId};
+use orrery_proto::health::HealthReport;
+use orrery_types::MemberId;
 
 impl Tracker {
     /// Returns the peers to exchange reports with now. Each needs [`Tracker::end_exchange`].

@@ -7,7 +7,8 @@ use crate::health::{
     limits::{LOG_BACKLOG_MAX, STALL_FATAL},
     peer::{Contact, Peer},
 };
-use base::{proto::health::Condition, types::MemberId};
+use orrery_proto::health::Condition;
+use orrery_types::MemberId;
 
 /// The conditions that a leader's flapping links cause on its followers.
 const CAUSED_BY_LEADER: [Condition; 3] =

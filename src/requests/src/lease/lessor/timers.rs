@@ -7,8 +7,8 @@ use std::{
 
 use super::unapplied::UnappliedRevokes;
 use crate::lease::TTL_DEFERRED;
-use base::types::LeaseId;
-use store::lease::{Cadence, ExpiryQueue, Renewal};
+use orrery_tables::lease::{Cadence, ExpiryQueue, Renewal};
+use orrery_types::LeaseId;
 
 /// Interval between scans of all leases for checkpoints. A leader that fails within this time plus
 /// 1 s has checkpointed none of the time that it counted.
@@ -131,7 +131,7 @@ impl Timers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use store::lease::Lease;
+    use orrery_tables::lease::Lease;
 
     #[test]
     fn timers_run_only_while_leader_in_their_term() {

@@ -8,13 +8,11 @@ use std::{collections::BTreeMap, io, ops::Range};
 
 use prost::Message;
 
-use base::{
-    proto::command::{Command, command::Operation},
-    types::LeaseId,
-};
-use raft::Raft;
-use raft_log::EntryKind;
-use storage::off_thread;
+use orrery_proto::command::{Command, command::Operation};
+use orrery_raft::Raft;
+use orrery_raft_log::EntryKind;
+use orrery_storage::off_thread;
+use orrery_types::LeaseId;
 
 /// Maximum bytes per log read.
 const READ_BYTES_MAX: usize = 4 << 20;

@@ -3,9 +3,9 @@
 use futures::FutureExt;
 
 use super::*;
-use base::types::Revision;
-use raft::ProposalId;
-use state_machine::Reply;
+use orrery_raft::ProposalId;
+use orrery_state_machine::Reply;
+use orrery_types::Revision;
 
 const LOCAL: MemberId = MemberId(1);
 const EPOCH: u64 = 7;

@@ -206,7 +206,7 @@ fn successors_have_same_kind() {
 
 #[test]
 fn own_flags_are_those_that_etcd_lacks() {
-    let golden = include_str!("../../../../tests/golden/flags.txt").lines();
+    let golden = include_str!("../../../../../tests/golden/flags.txt").lines();
     let etcd = Vec::from_iter(golden.filter_map(|line| line.split('\t').next()));
     let expected = flags::all().map(|flag| flag.name).filter(|name| !etcd.contains(name));
     assert_eq!(Vec::from_iter(flags::own().map(|flag| flag.name)), Vec::from_iter(expected));

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::{self, Config};
-use member::auto_compaction::Retention;
+use orrery_member::auto_compaction::Retention;
 
 /// The sample file of older etcd releases, with null values and obsolete keys.
 const SAMPLE: &str = "\
@@ -88,7 +88,7 @@ fn rejects(text: &str, expected: &str) {
 #[test]
 fn loads_etcd_sample() {
     let (config, warnings) = load(SAMPLE, &[]).unwrap();
-    assert_eq!(config.log.level, base::telemetry::Level::Debug);
+    assert_eq!(config.log.level, orrery_telemetry::Level::Debug);
     assert!(!config.settings.strict_reconfig_check && config.http.pprof);
     let hour = std::time::Duration::from_secs(3600);
     assert_eq!(config.auto_compaction, Some(Retention::Period(hour)));
@@ -104,7 +104,7 @@ fn loads_etcd_sample() {
 fn file_replaces_flags_and_env() {
     let (config, _) = load("name: file\n", &["--name", "flag", "--auto-tls"]).unwrap();
     assert_eq!(config.name, "file");
-    assert_eq!(config.clients.tls, base::tls::Source::None);
+    assert_eq!(config.clients.tls, orrery_tls::Source::None);
     assert_eq!(self::config("").name, "default");
     assert!(matches!(load("name: file\n", &["--no-such"]).unwrap_err(), Error::UnknownFlag(_)));
 }
@@ -131,15 +131,15 @@ fn maps_sections_to_flags() {
          feature-gates: InitialCorruptCheck=true\n\
          experimental-warning-apply-duration: 7000000\n",
     );
-    let base::tls::Source::Files(clients) = config.clients.tls else { panic!() };
+    let orrery_tls::Source::Files(clients) = config.clients.tls else { panic!() };
     assert!(clients.client_cert_auth);
     let names = vec!["x,y".to_owned(), "z".to_owned()];
-    assert_eq!(clients.allowed, base::tls::AllowList::Names(names));
-    let base::tls::Source::Files(peers) = config.peers.tls else { panic!() };
+    assert_eq!(clients.allowed, orrery_tls::AllowList::Names(names));
+    let orrery_tls::Source::Files(peers) = config.peers.tls else { panic!() };
     assert!(!peers.check_address);
     assert_eq!(peers.crl, Some("f".into()));
     let hosts = vec!["m1".to_owned(), "m2".to_owned()];
-    assert_eq!(peers.allowed, base::tls::AllowList::Hosts(hosts));
+    assert_eq!(peers.allowed, orrery_tls::AllowList::Hosts(hosts));
     assert!(config.settings.socket_reuse_port);
     assert_eq!(config.settings.watch_progress_notify_interval, std::time::Duration::from_secs(5));
     assert_eq!(config.settings.warning_apply_duration, std::time::Duration::from_millis(7));
@@ -155,7 +155,7 @@ fn keys_are_case_insensitive_and_last_wins() {
     assert_eq!(warnings[1..], unknown.map(|key| Warning::UnknownKey(key.to_owned())));
     // In etcd these exist only within a section.
     let (config, _) = load("cert-file: a\nkey-file: b\n", &[]).unwrap();
-    assert_eq!(config.clients.tls, base::tls::Source::None);
+    assert_eq!(config.clients.tls, orrery_tls::Source::None);
 }
 
 /// etcd 3.7.3 has the same messages for these files.
@@ -240,13 +240,13 @@ fn applies_merge_keys() {
                   listen-peer-urls: https://127.0.0.1:2\n\
                   initial-advertise-peer-urls: https://a:2\ninitial-cluster: default=https://a:2\n";
     #[track_caller]
-    fn check(source: base::tls::Source, names: &[&str]) {
-        let base::tls::Source::Files(files) = source else { panic!("{source:?}") };
+    fn check(source: orrery_tls::Source, names: &[&str]) {
+        let orrery_tls::Source::Files(files) = source else { panic!("{source:?}") };
         assert!(files.client_cert_auth);
-        assert_eq!(files.trust, base::tls::Trust::File("ca".into()));
+        assert_eq!(files.trust, orrery_tls::Trust::File("ca".into()));
         let allowed = match names {
-            [] => base::tls::AllowList::All,
-            names => base::tls::AllowList::Names(names.iter().map(ToString::to_string).collect()),
+            [] => orrery_tls::AllowList::All,
+            names => orrery_tls::AllowList::Names(names.iter().map(ToString::to_string).collect()),
         };
         assert_eq!(files.allowed, allowed);
     }
@@ -311,8 +311,8 @@ fn rejects_unknown_tls_key() {
         "listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://a:1\n\
          client-transport-security: {cert-file: a, key-file: b, allowed-cn: ['']}\n",
     );
-    let base::tls::Source::Files(files) = names.clients.tls else { panic!() };
-    assert_eq!(files.allowed, base::tls::AllowList::Names(vec![String::new()]));
+    let orrery_tls::Source::Files(files) = names.clients.tls else { panic!() };
+    assert_eq!(files.allowed, orrery_tls::AllowList::Names(vec![String::new()]));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests of `--region`, `--zone` and `--role`.
 
 use super::*;
-use store::membership::Role;
+use orrery_tables::membership::Role;
 
 #[test]
 fn parses_region_and_zone() {

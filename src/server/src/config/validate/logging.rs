@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::{Map, Value};
 
 use crate::config::{Error, raw::RawConfig};
-use base::telemetry::{Format, Level, Options, Output, Rotation};
+use orrery_telemetry::{Format, Level, Options, Output, Rotation};
 
 /// lumberjack's default `maxsize`.
 const ROTATION_MEGABYTES_DEFAULT: u64 = 100;

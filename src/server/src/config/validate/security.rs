@@ -1,7 +1,7 @@
 //! Validation of the client and peer TLS flags.
 
 use crate::config::{Error, Warning, raw::RawConfig};
-use base::tls::{self, Suites};
+use orrery_tls::Suites;
 
 /// Flag names for peer or client connections.
 pub(crate) struct ListenerFlags {
@@ -15,7 +15,7 @@ pub(crate) struct ListenerFlags {
     identity: Option<&'static str>,
     /// Only peers have their source address checked against their certificate.
     skip_address_check: Option<&'static str>,
-    pub(crate) tls: tls::FlagNames,
+    pub(crate) tls: orrery_tls::FlagNames,
 }
 
 pub(crate) const PEERS: ListenerFlags = ListenerFlags {
@@ -27,7 +27,7 @@ pub(crate) const PEERS: ListenerFlags = ListenerFlags {
     allowed_uris: "peer-cert-allowed-uri",
     identity: None,
     skip_address_check: Some("peer-skip-client-san-verification"),
-    tls: tls::FlagNames::PEERS,
+    tls: orrery_tls::FlagNames::PEERS,
 };
 
 pub(crate) const CLIENTS: ListenerFlags = ListenerFlags {
@@ -39,7 +39,7 @@ pub(crate) const CLIENTS: ListenerFlags = ListenerFlags {
     allowed_uris: "client-cert-allowed-uri",
     identity: Some("client-cert-identity"),
     skip_address_check: None,
-    tls: tls::FlagNames::CLIENTS,
+    tls: orrery_tls::FlagNames::CLIENTS,
 };
 
 /// Returns whether any flag requests TLS, even incompletely.
@@ -55,16 +55,16 @@ pub(crate) fn source(
     names: &ListenerFlags,
     is_needed: bool,
     warnings: &mut Vec<Warning>,
-) -> Result<tls::Source, Error> {
+) -> Result<orrery_tls::Source, Error> {
     let (flags, automatic, protocol) = (names.tls, raw.bool(names.auto), protocol(raw)?);
     let years = if automatic { validity_years(raw)? } else { 0 };
     if !is_needed {
-        return Ok(tls::Source::None);
+        return Ok(orrery_tls::Source::None);
     }
     let file = |flag: &str| Some(raw.text(flag)).filter(|path| !path.is_empty()).map(Into::into);
     let text = |flag: &str| raw.text(flag).to_owned();
     let server_pair = match (file(flags.cert), file(flags.key)) {
-        (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
+        (Some(cert), Some(key)) => Some(orrery_tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
             return Err(Error::PartialKeyPair {
@@ -76,7 +76,7 @@ pub(crate) fn source(
         }
     };
     let client_pair = match (file(flags.client_cert), file(flags.client_key)) {
-        (Some(cert), Some(key)) => Some(tls::CertPair { cert, key }),
+        (Some(cert), Some(key)) => Some(orrery_tls::CertPair { cert, key }),
         (None, None) => None,
         (Some(_), None) | (None, Some(_)) => {
             return Err(Error::PartialClientKeyPair {
@@ -92,10 +92,11 @@ pub(crate) fn source(
             if automatic {
                 warnings.push(Warning::AutoTlsUnused(names.auto));
             }
-            tls::Source::Files(Box::new(tls::TlsInfo {
+            orrery_tls::Source::Files(Box::new(orrery_tls::TlsInfo {
                 server: server_pair,
                 client: client_pair,
-                trust: file(flags.trusted_ca).map_or(tls::Trust::System, tls::Trust::File),
+                trust: file(flags.trusted_ca)
+                    .map_or(orrery_tls::Trust::System, orrery_tls::Trust::File),
                 client_cert_auth: raw.bool(flags.client_cert_auth),
                 crl: file(flags.crl),
                 allowed: allowed(raw, names)?,
@@ -106,8 +107,8 @@ pub(crate) fn source(
                 flags,
             }))
         }
-        None if automatic => tls::Source::Automatic { years, protocol },
-        None => tls::Source::None,
+        None if automatic => orrery_tls::Source::Automatic { years, protocol },
+        None => orrery_tls::Source::None,
     })
 }
 
@@ -116,11 +117,12 @@ pub(crate) fn source(
 pub(crate) fn check_uris(
     raw: &RawConfig,
     names: &ListenerFlags,
-    source: &tls::Source,
+    source: &orrery_tls::Source,
 ) -> Result<(), Error> {
-    let has_ca = matches!(source, tls::Source::Files(f) if matches!(f.trust, tls::Trust::File(_)));
+    let has_ca = matches!(source, orrery_tls::Source::Files(f) if matches!(f.trust, orrery_tls::Trust::File(_)));
     let allowed = (!raw.list(names.allowed_uris).is_empty()).then_some(names.allowed_uris);
-    let identity = names.identity.filter(|_| name_source(raw, names) == tls::NameSource::Uri);
+    let identity =
+        names.identity.filter(|_| name_source(raw, names) == orrery_tls::NameSource::Uri);
     match allowed.or(identity) {
         Some(flag) if !has_ca => {
             Err(Error::UriWithoutCa { flag, listen: names.listen, ca: names.tls.trusted_ca })
@@ -129,10 +131,10 @@ pub(crate) fn check_uris(
     }
 }
 
-fn name_source(raw: &RawConfig, names: &ListenerFlags) -> tls::NameSource {
+fn name_source(raw: &RawConfig, names: &ListenerFlags) -> orrery_tls::NameSource {
     match names.identity.map(|flag| raw.text(flag)) {
-        Some("uri") => tls::NameSource::Uri,
-        _ => tls::NameSource::CommonName,
+        Some("uri") => orrery_tls::NameSource::Uri,
+        _ => orrery_tls::NameSource::CommonName,
     }
 }
 
@@ -147,7 +149,7 @@ fn validity_years(raw: &RawConfig) -> Result<u32, Error> {
     }
 }
 
-fn allowed(raw: &RawConfig, names: &ListenerFlags) -> Result<tls::AllowList, Error> {
+fn allowed(raw: &RawConfig, names: &ListenerFlags) -> Result<orrery_tls::AllowList, Error> {
     let (by_name, by_host) = (raw.list(names.allowed_names), raw.list(names.allowed_hosts));
     let (flag, by_uri) = (names.allowed_uris, raw.list(names.allowed_uris));
     if !by_uri.is_empty() {
@@ -158,16 +160,20 @@ fn allowed(raw: &RawConfig, names: &ListenerFlags) -> Result<tls::AllowList, Err
         let parse = |value: String| {
             value.parse().map_err(|reason| Error::InvalidUri { flag, value, reason })
         };
-        return by_uri.into_iter().map(parse).collect::<Result<_, _>>().map(tls::AllowList::Uris);
+        return by_uri
+            .into_iter()
+            .map(parse)
+            .collect::<Result<_, _>>()
+            .map(orrery_tls::AllowList::Uris);
     }
     let quoted = |items: &[String]| {
         let items: Vec<String> = items.iter().map(|item| format!("{item:?}")).collect();
         format!("[{}]", items.join(" "))
     };
     match (by_name.is_empty(), by_host.is_empty()) {
-        (true, true) => Ok(tls::AllowList::All),
-        (false, true) => Ok(tls::AllowList::Names(by_name)),
-        (true, false) => Ok(tls::AllowList::Hosts(by_host)),
+        (true, true) => Ok(orrery_tls::AllowList::All),
+        (false, true) => Ok(orrery_tls::AllowList::Names(by_name)),
+        (true, false) => Ok(orrery_tls::AllowList::Hosts(by_host)),
         (false, false) => {
             Err(Error::AllowListConflict { names: quoted(&by_name), hosts: quoted(&by_host) })
         }
@@ -175,17 +181,17 @@ fn allowed(raw: &RawConfig, names: &ListenerFlags) -> Result<tls::AllowList, Err
 }
 
 /// Returns the TLS versions and cipher suites, which apply to all connections.
-pub(crate) fn protocol(raw: &RawConfig) -> Result<tls::Protocol, Error> {
+pub(crate) fn protocol(raw: &RawConfig) -> Result<orrery_tls::Protocol, Error> {
     let versions = versions(raw)?;
     let names = raw.list("cipher-suites");
-    if versions == tls::Versions::Only13 && !names.is_empty() {
+    if versions == orrery_tls::Versions::Only13 && !names.is_empty() {
         return Err(Error::SuitesWithoutTls12);
     }
     let suites = Suites::parse(&names).map_err(Error::UnknownSuite)?;
-    Ok(tls::Protocol { versions, suites })
+    Ok(orrery_tls::Protocol { versions, suites })
 }
 
-fn versions(raw: &RawConfig) -> Result<tls::Versions, Error> {
+fn versions(raw: &RawConfig) -> Result<orrery_tls::Versions, Error> {
     let (min, max) = (raw.text("tls-min-version"), raw.text("tls-max-version"));
     for version in [min, max] {
         if !matches!(version, "" | "TLS1.2" | "TLS1.3") {
@@ -194,8 +200,8 @@ fn versions(raw: &RawConfig) -> Result<tls::Versions, Error> {
     }
     match (min, max) {
         ("TLS1.3", "TLS1.2") => Err(Error::TlsVersions { min: min.into(), max: max.into() }),
-        ("TLS1.3", _) => Ok(tls::Versions::Only13),
-        (_, "TLS1.2") => Ok(tls::Versions::Only12),
-        _ => Ok(tls::Versions::Both),
+        ("TLS1.3", _) => Ok(orrery_tls::Versions::Only13),
+        (_, "TLS1.2") => Ok(orrery_tls::Versions::Only12),
+        _ => Ok(orrery_tls::Versions::Both),
     }
 }

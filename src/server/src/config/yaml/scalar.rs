@@ -3,7 +3,7 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use settings::number;
+use orrery_settings::number;
 
 #[derive(Debug)]
 pub(super) struct Scalar {

@@ -4,7 +4,7 @@ use super::*;
 
 /// Inputs as JSON strings, each with etcd's result: JSON or an error. A test in `tests/interop`
 /// checks this file against etcd's reader.
-const GOLDEN: &str = include_str!("../../../../tests/golden/yaml.txt");
+const GOLDEN: &str = include_str!("../../../../../tests/golden/yaml.txt");
 
 /// Intentional differences from etcd.
 const DEVIATIONS: &[(&str, &str)] = &[

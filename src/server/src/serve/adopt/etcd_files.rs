@@ -8,11 +8,11 @@ use std::{
 use anyhow::{Context, bail};
 
 use crate::config::Config;
-use base::data_dir::{
+use orrery_data_dir::{
     ADOPTED_LOG_DIR, ADOPTION_FILE, DataDir, ETCD_FILES_DIR, begin_adoption, is_adopted, member_dir,
 };
-use etcd_format::{EtcdDataDir, Membership};
-use raft::transport::Claim;
+use orrery_etcd_format::{EtcdDataDir, Membership};
+use orrery_raft::transport::Claim;
 
 /// Moves etcd's files aside if `--adopt-etcd-data` is set and they are intact.
 ///
@@ -31,7 +31,7 @@ pub(crate) fn preserve_etcd_files(config: &Config) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    if let Some(etcd) = etcd_format::find(dir) {
+    if let Some(etcd) = orrery_etcd_format::find(dir) {
         if DataDir::holds_member(dir) {
             bail!("{}: contains data of both Orrery and etcd; move one of them away", context());
         }
@@ -81,7 +81,7 @@ pub(super) fn load_claim(member: &Path) -> anyhow::Result<Option<Claim>> {
 
 pub(super) fn save_claim(member: &Path, claim: Claim) -> anyhow::Result<()> {
     let path = member.join(ADOPTION_FILE);
-    base::fs::write_atomic(&path, serde_json::to_vec(&claim)?, 0o600)
+    orrery_fs::write_atomic(&path, serde_json::to_vec(&claim)?, 0o600)
         .with_context(|| path.display().to_string())
 }
 
@@ -89,7 +89,7 @@ pub(super) fn save_claim(member: &Path, claim: Claim) -> anyhow::Result<()> {
 /// one and including all writes since adoption. etcd's term restarts there, so a distinct cluster
 /// token gives the cluster a new ID. The command fails if `etcdutl` is a link to Orrery.
 pub(super) fn rollback_command(config: &Config, membership: &Membership) -> String {
-    let quoted = |text: &str| base::types::shell::quote(text);
+    let quoted = |text: &str| orrery_types::shell::quote(text);
     let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     let sibling = |suffix: &str| quoted(&format!("{}{suffix}", dir.display()));
     let voters = membership.members.iter().filter(|member| !member.is_learner);

@@ -5,7 +5,7 @@
 //! most one winner, even if members saw different majorities, and its log is at least as up to date
 //! as any in its majority.
 
-use raft::transport::{AdoptionVote, Claim};
+use orrery_raft::transport::{AdoptionVote, Claim};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {

@@ -6,10 +6,7 @@ use rustls::ClientConfig;
 use tonic::transport::{self, Channel};
 
 use crate::config::{Endpoint, Registry};
-use base::{
-    network::{Address, dial::GrpcTarget},
-    tls,
-};
+use orrery_net::{Address, dial::GrpcTarget};
 
 /// TLS and timeout settings for discovery connections.
 pub(crate) struct Dialer {
@@ -20,7 +17,7 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub(crate) fn new(registry: &Registry) -> Result<Dialer, tls::Error> {
+    pub(crate) fn new(registry: &Registry) -> Result<Dialer, orrery_tls::Error> {
         // Read the TLS files only if an endpoint needs them.
         let encrypted = registry.endpoints.iter().any(|endpoint| endpoint.tls);
         Ok(Dialer {

@@ -17,17 +17,15 @@ use tracing::{info, warn};
 
 use super::{dial, members::PeerList};
 use crate::config::{Endpoint, Registry};
-use base::{
-    proto::{
-        etcdserverpb::{
-            AuthenticateRequest, PutRequest, RangeRequest, RangeResponse, WatchCreateRequest,
-            WatchRequest, auth_client::AuthClient, kv_client::KvClient, watch_client::WatchClient,
-            watch_request::RequestUnion,
-        },
-        mvccpb::KeyValue,
+use orrery_proto::{
+    etcdserverpb::{
+        AuthenticateRequest, PutRequest, RangeRequest, RangeResponse, WatchCreateRequest,
+        WatchRequest, auth_client::AuthClient, kv_client::KvClient, watch_client::WatchClient,
+        watch_request::RequestUnion,
     },
-    types::MemberId,
+    mvccpb::KeyValue,
 };
+use orrery_types::MemberId;
 
 /// Retries after which the backoff stops doubling, as in etcd.
 const DOUBLINGS_MAX: u32 = 8;
@@ -41,7 +39,7 @@ pub(crate) enum Error {
     #[error("discovery: cluster is full")]
     Full,
     #[error("{0}")]
-    Tls(#[from] base::tls::Error),
+    Tls(#[from] orrery_tls::Error),
 }
 
 /// A retryable failure of one attempt.

@@ -5,9 +5,9 @@ use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::*;
 use crate::permission::Authorizer;
-use base::types::KeyRange;
-use storage::perf_counters::bytes_scanned;
-use store::auth::{Access, AuthInfo, Rules};
+use orrery_storage::perf_counters::bytes_scanned;
+use orrery_tables::auth::{Access, AuthInfo, Rules};
+use orrery_types::KeyRange;
 
 /// Sorted. Includes keys that are adjacent or prefixes of each other.
 const KEYS: [&str; 16] =

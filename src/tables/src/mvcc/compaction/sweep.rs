@@ -2,11 +2,11 @@
 
 use super::{ROWS_PER_WRITE, has_origins, remove_unused_origin};
 use crate::mvcc::index;
-use base::types::SubRevision;
-use storage::{
+use orrery_storage::{
     Batch, Error, Snapshot,
     tables::{self, CompactionRow, Table},
 };
+use orrery_types::SubRevision;
 
 /// Deletes the versions that are superseded at the round's target revision. Uses 16 bytes of memory
 /// per key modified in the round.

@@ -7,11 +7,11 @@ use crate::mvcc::{
     compaction::{self, Compactor},
     history, index,
 };
-use base::types::SubRevision;
-use storage::{
+use orrery_storage::{
     Error, Rows,
     tables::{self, Table},
 };
+use orrery_types::SubRevision;
 
 /// Returns a store with revisions 2 to 31 and compact revision 30. An earlier round up to 7 kept
 /// `c` (since deleted) and `d`.

@@ -4,11 +4,9 @@ use proptest::prelude::*;
 
 use super::{Store, range_all};
 use crate::mvcc::View;
-use base::{
-    proto::etcdserverpb::RangeRequest,
-    types::{KeyRange, Revision},
-};
-use storage::Rows;
+use orrery_proto::etcdserverpb::RangeRequest;
+use orrery_storage::Rows;
+use orrery_types::{KeyRange, Revision};
 
 const KEYS: usize = 60;
 

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::{Store, range_all};
 use crate::mvcc::View;
-use base::proto::{
+use orrery_proto::{
     etcdserverpb::{
         RangeRequest, RangeResponse, ResponseHeader,
         range_request::{SortOrder, SortTarget},

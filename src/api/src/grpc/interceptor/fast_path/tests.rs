@@ -7,21 +7,18 @@ use prometheus_client::{encoding::text, registry::Registry};
 use tower::ServiceExt;
 
 use super::*;
-use crate::grpc::kv::RangeStream;
 use crate::grpc::{
-    Metrics, MetricsLevel, RpcResult, intercepted, readiness::Readiness,
+    Metrics, MetricsLevel, RpcResult, intercepted, kv::RangeStream, readiness::Readiness,
     require_leader::LeaderMonitor, routes,
 };
-use base::{
-    proto::etcdserverpb::{
-        CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse,
-        PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_server,
-    },
-    sync::watch,
+use orrery_concurrency::watch;
+use orrery_member::ServingMode;
+use orrery_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_server,
 };
-use member::ServingMode;
-use node::Error;
-use settings::Settings;
+use orrery_requests::Error;
+use orrery_settings::Settings;
 
 /// A KV service whose methods variously return metadata, fail, hang, or return an empty response.
 struct MockKv;

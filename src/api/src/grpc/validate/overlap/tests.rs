@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use proptest::prelude::*;
 
 use super::*;
-use base::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+use orrery_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 
 /// An operation. In tests a branch is written `put:a del:a-c del:b- (put:x | put:x)`; `a-` deletes
 /// from `a` on.

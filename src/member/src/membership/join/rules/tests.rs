@@ -1,8 +1,8 @@
 //! Tests of the join rules. The joining member always has ID 9.
 
 use super::*;
-use base::proto::etcdserverpb::Member;
-use store::membership::Labels;
+use orrery_proto::etcdserverpb::Member;
+use orrery_tables::membership::Labels;
 
 /// Parses one word per member: its ID, a letter each for name and host, then flags. `l` marks a
 /// learner, each `-` a minute of downtime, `~` a lagging member, and `z` a member in the zone.

@@ -1,11 +1,9 @@
 //! Rules for accepting a list of wanted members, and for the order of the removals.
 
 use crate::membership::join::rules::ClusterHealth;
-use base::{
-    proto::care::{SetMembersResponse, history_identity::Origin},
-    types::MemberId,
-};
-use store::membership::Members;
+use orrery_proto::care::{SetMembersResponse, history_identity::Origin};
+use orrery_tables::membership::Members;
+use orrery_types::MemberId;
 
 /// Limits on the list, which every member holds in memory.
 const NAMES_MAX: usize = 1000;
@@ -113,7 +111,7 @@ fn successors(members: &Members, health: &ClusterHealth) -> Result<Vec<MemberId>
 mod tests {
     use super::*;
     use crate::membership::join::rules::tests::cluster;
-    use store::membership::{Labels, Role};
+    use orrery_tables::membership::{Labels, Role};
 
     /// `wanted` has one letter per name. See [`cluster`] for `spec`.
     fn wanting(spec: &str, wanted: &str) -> (Members, ClusterHealth) {

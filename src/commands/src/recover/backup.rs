@@ -3,13 +3,11 @@
 use tonic::{Code, Status, transport::Channel};
 
 use crate::status::collect::diagnose;
-use base::{
-    proto::{
-        care::{CareStatusRequest, MemberCare, care_client::CareClient},
-        diagnosis::Depth,
-        region::{BackupEnd, MemberLeft},
-    },
-    tool::client::Connection,
+use orrery_cli::client::Connection;
+use orrery_proto::{
+    care::{CareStatusRequest, MemberCare, care_client::CareClient},
+    diagnosis::Depth,
+    region::{BackupEnd, MemberLeft},
 };
 
 /// Returns an end with an error unless the member confirms that it has no backup store. Releases up
@@ -69,7 +67,7 @@ pub(super) fn compare(backup: Option<&BackupEnd>, survivor: &MemberLeft) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::region::MemberLog;
+    use orrery_proto::region::MemberLog;
 
     #[test]
     fn only_a_confirmed_absence_of_a_backup_passes() {

@@ -1,35 +1,41 @@
-//! `orrery region force-recover`: reports the survivors of a cluster that has lost quorum, and
-//! recovers from one of them.
+//! `orrery recover`: reports the survivors of a cluster that has lost quorum, and recovers from one
+//! of them.
 
 mod backup;
 
-use std::time::{Duration, Instant};
+use std::{
+    ffi::OsString,
+    process::ExitCode,
+    time::{Duration, Instant},
+};
 
+use clap::Parser;
 use futures::future::join_all;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-use super::{
+use crate::region::{
+    Target,
     show::{Format, NONE, json},
     to_failure,
 };
-use base::{
-    proto::{
-        etcdserverpb::{AuthStatusRequest, auth_client::AuthClient},
-        region::{
-            MemberLeft, MemberLog, Recovery, RegionsForceRecoverRequest,
-            RegionsForceRecoverResponse, regions_client::RegionsClient,
-        },
-    },
-    tool::{
-        client::{Connection, interrupted},
-        failure::Failure,
-        table::{Column, table},
-    },
-    types::ClusterId,
+use orrery_cli::{
+    Invocation,
+    client::{Connection, interrupted},
+    failure::{self, Failure},
+    parse,
+    table::{Column, table},
 };
+use orrery_proto::{
+    etcdserverpb::{AuthStatusRequest, auth_client::AuthClient},
+    region::{
+        MemberLeft, MemberLog, Recovery, RegionsForceRecoverRequest, RegionsForceRecoverResponse,
+        regions_client::RegionsClient,
+    },
+};
+use orrery_types::ClusterId;
 
 /// Time allowed for the member to restart, which includes replaying its unflushed entries.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
@@ -39,8 +45,20 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL: Duration = Duration::from_millis(100);
 
+/// Recover from a permanent loss of quorum by making a surviving member a new single-member
+/// cluster. Without --accept-data-loss, only reports the survivors and their log positions.
+#[derive(Debug, Parser)]
+#[command(name = "orrery recover")]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    recover: ForceRecover,
+
+    #[command(flatten)]
+    target: Target,
+}
+
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(super) struct ForceRecover {
+struct ForceRecover {
     /// Make the survivor with the most recent log a single-member cluster. Acknowledged writes that
     /// never reached it are lost.
     #[arg(long)]
@@ -51,20 +69,26 @@ pub(super) struct ForceRecover {
     ignore_backup: bool,
 }
 
+/// Runs the command. `arguments` must start with `recover`.
+pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    failure::finish(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
+        Invocation::Print(text) => Ok(text),
+        Invocation::Run(Arguments { recover, target }) => {
+            target.run(async |connection, format| recover.run(connection, format).await)
+        }
+    }))
+}
+
 impl ForceRecover {
     /// Runs the command and returns its output.
-    pub(super) async fn run(
-        self,
-        connection: &Connection,
-        format: Format,
-    ) -> Result<String, Failure> {
+    async fn run(self, connection: &Connection, format: Format) -> Result<String, Failure> {
         let channel = connection.dial_any().await?;
         let report = send(connection, &channel, false).await?;
         let newest = newest(&report)?;
         if !self.accept_data_loss {
             // Print the report to stdout for scripts, because the command is about to return an
             // error.
-            base::tool::print(&render(&report, None, format)?);
+            orrery_cli::print(&render(&report, None, format)?);
         }
         let lost = report.members.iter().filter(|member| member.log.is_none());
         let alive = join_all(lost.map(|member| probe_member(connection, member))).await;
