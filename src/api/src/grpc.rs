@@ -6,7 +6,6 @@
 
 mod admin;
 mod admission;
-mod admitted_kv;
 mod audit;
 mod auth;
 mod consistency;
@@ -36,11 +35,11 @@ mod rate_limit;
 pub mod readiness;
 mod redirect;
 mod region;
+mod request_log;
 pub mod require_leader;
 mod retry;
 mod slow_log;
 mod snapshot;
-mod stats;
 mod status;
 mod trace;
 pub mod validate;
@@ -56,7 +55,6 @@ use tonic::{body::Body, service::Routes};
 pub(crate) use self::interceptor::is_grpc;
 use self::{
     admission::CallAdmission,
-    admitted_kv::AdmittedKv,
     auth::Auth,
     consistency::ReadPolicy,
     election::Election,
@@ -68,7 +66,6 @@ use self::{
     lock::Lock,
     maintenance::Maintenance,
     membership::Cluster,
-    metrics::Proposals,
     readiness::Readiness,
     redirect::Redirection,
     require_leader::LeaderMonitor,
@@ -129,14 +126,14 @@ pub fn build_routes(
     stopping: CancellationToken,
     cleanup: &TaskTracker,
 ) -> GrpcRoutes {
-    let (readiness, header) = (readiness(node), Header::new(node));
-    let proposals = Proposals::new(node, metrics.clone());
+    let readiness = readiness(node);
+    let header = Header::new(node);
+    let calls = CallAdmission { admission: node.admission.clone(), stopping: stopping.clone() };
     let kv = Kv {
-        proposals: proposals.clone(),
         reader: node.reader.clone(),
         point_reads: PointReads::default(),
         router: node.router.clone(),
-        admission: node.admission.clone(),
+        calls: calls.clone(),
         readiness: readiness.clone(),
         header: header.clone(),
         policy: ReadPolicy::new(node, defaults),
@@ -144,27 +141,22 @@ pub fn build_routes(
     };
     let auth = Auth {
         auth: node.auth.clone(),
-        proposals: proposals.clone(),
+        router: node.router.clone(),
         reader: node.reader.clone(),
         admission: node.admission.clone(),
         header: header.clone(),
     };
-    let calls = CallAdmission { admission: node.admission.clone(), stopping: stopping.clone() };
-    let lease = Lease::new(node, proposals, header.clone(), calls.clone());
-    let admitted = |kv| AdmittedKv {
-        inner: Arc::new(stats::LoggedKv { kv, settings: node.settings }),
-        calls: calls.clone(),
-    };
+    let lease = Lease::new(node, header.clone(), calls);
     let internal = Kv { policy: ReadPolicy::always_strong(node), ..kv.clone() };
-    let services = Services::new(admitted(internal), lease.clone(), node, cleanup.clone());
+    let services = Services::new(internal, lease.clone(), node, cleanup.clone());
     let cluster = Cluster {
         membership: node.membership.clone(),
         admission: node.admission.clone(),
         header: header.clone(),
     };
-    let watches = watch::service(node, (&header, &kv.policy));
-    let maintenance = Maintenance::new(node, kv.proposals.clone(), header.clone());
-    let kv = Arc::new(admitted(kv));
+    let watches = watch::service(node, &header, &kv.policy);
+    let maintenance = Maintenance::new(node, header.clone());
+    let kv = Arc::new(kv);
     let served = [
         kv_server::methods(kv.clone()),
         watches,

@@ -19,7 +19,7 @@ pub use requests::Admissible;
 
 use std::sync::OnceLock;
 
-use orrery_migration::RequestRouter;
+use crate::RequestRouter;
 use orrery_proto::etcdserverpb::WatchCreateRequest;
 use orrery_requests::{
     AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer,

@@ -1,4 +1,4 @@
-//! A running member: starts the subsystems of `node` and `migration`, runs the tasks that maintain
+//! A running member: starts the subsystems of `requests` and `migration`, runs the tasks that maintain
 //! the cluster, and exposes their handles to the services.
 
 pub mod admin;
@@ -18,6 +18,7 @@ mod memory;
 mod options;
 mod recovery;
 mod region;
+mod router;
 mod status;
 
 pub use admin::Admin;
@@ -29,9 +30,10 @@ pub use membership::{Membership, peer_address::AdvertisedUrls};
 pub use options::Options;
 pub use recovery::QuorumRecovery;
 pub use region::Regions;
+pub use router::RequestRouter;
 pub use status::{ServingMode, Status, StatusHandle};
 
-use orrery_migration::{Migrations, RequestRouter};
+use orrery_migration::Migrations;
 use orrery_proto::region::Recovery;
 use orrery_requests::{
     Authenticator, Downgrades, FormatUpgrader, Leases, Proposer, Quota, RateLimiter, Reader,

@@ -35,7 +35,7 @@ use tokio::{
 };
 
 pub use rebuild::RebuildConfig;
-pub use router::RequestRouter;
+pub use router::MigrationRouter;
 pub use router::RouterDeps;
 
 use self::supervisor::MigrationSupervisor;
@@ -86,7 +86,7 @@ pub struct MigrationDeps {
     pub hub: WatchHub,
     pub quota: Quota,
     pub formats: FormatUpgrader,
-    pub router: RequestRouter,
+    pub router: MigrationRouter,
     pub members: watch::Receiver<Arc<Members>>,
     pub connections: watch::Receiver<Arc<Connections>>,
 }

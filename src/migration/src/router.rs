@@ -1,4 +1,5 @@
-//! Routing of client requests on every member: to the local Raft log or to the source cluster.
+//! Routing of client requests during a migration, on every member: to the local Raft log or to the
+//! source cluster.
 
 mod leases;
 mod protection;
@@ -46,10 +47,10 @@ pub(super) const IN_USE_WINDOW: Duration = Duration::from_secs(15);
 /// Delay before retrying a request that had no effect on the source.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Routes each client request to the local Raft log or to the source cluster. Outside a migration
-/// this costs one state check. Cheap to clone.
+/// Routes each client request to the local Raft log or to the source cluster. Requests arrive
+/// here only during a migration, but it may end while they are here. Cheap to clone.
 #[derive(Clone)]
-pub struct RequestRouter(Arc<Inner>);
+pub struct MigrationRouter(Arc<Inner>);
 
 struct Inner {
     deps: RouterDeps,
@@ -68,7 +69,7 @@ struct Inner {
     source_rev: Mutex<Option<(Instant, i64)>>,
 }
 
-/// Dependencies of [`RequestRouter`].
+/// Dependencies of [`MigrationRouter`].
 pub struct RouterDeps {
     pub raft: Raft,
     pub proposer: Proposer,
@@ -95,27 +96,26 @@ struct ForwardPermit {
     _inflight: OwnedRwLockReadGuard<()>,
 }
 
-impl RequestRouter {
+impl MigrationRouter {
     /// Returns the router and the task that batches revision queries for reads.
     pub fn new(deps: RouterDeps) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (reads_tx, rx) = mpsc::channel(reads::QUEUE_MAX);
         let inflight = Arc::new(RwLock::with_max_readers((), INFLIGHT_MAX));
-        let (source, revisions, renewed, forwarded_at, source_rev) = Default::default();
         let router = Self(Arc::new(Inner {
             deps,
-            source,
+            source: Mutex::default(),
             inflight,
-            revisions,
-            renewed,
-            forwarded_at,
+            revisions: Mutex::default(),
+            renewed: Mutex::default(),
+            forwarded_at: Mutex::default(),
             reads_tx,
-            source_rev,
+            source_rev: Mutex::default(),
         }));
         (router.clone(), router.run_read_batcher(rx))
     }
 
     /// Returns the locally applied migration stage.
-    pub fn stage(&self) -> Stage {
+    fn stage(&self) -> Stage {
         self.deps().connections.borrow().standby.stage()
     }
 

@@ -5,6 +5,12 @@ use std::fmt;
 use super::command::{Source, Stage};
 
 impl Stage {
+    /// Returns false if there is no source, or it is only monitored.
+    #[inline]
+    pub fn is_migrating(self) -> bool {
+        self != Self::Watched
+    }
+
     /// Returns true if this cluster applies client writes locally.
     pub fn accepts_writes(self) -> bool {
         matches!(self, Self::Watched | Self::Moved)

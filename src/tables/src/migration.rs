@@ -57,6 +57,11 @@ pub enum Rejection {
 }
 
 impl Connections {
+    /// Returns whether only a prefix is being migrated.
+    pub fn has_prefix(&self) -> bool {
+        !self.standby.prefix.is_empty()
+    }
+
     pub fn read(rows: &dyn Rows) -> Result<Connections, Error> {
         let mut cursor = rows.cursor(Table::Connections);
         cursor.seek(&[])?;

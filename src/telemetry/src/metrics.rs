@@ -193,8 +193,12 @@ impl Watch {
 }
 
 metrics! {
-    /// Metrics for heartbeats and learner promotion.
+    /// Metrics for clients' proposals, heartbeats and learner promotion.
     pub struct Raft {
+        pub proposals_pending: Gauge, "etcd_server_proposals_pending",
+            "Number of client proposals in flight on this member";
+        pub proposals_failed: Counter, "etcd_server_proposals_failed",
+            "Number of client proposals on this member that failed or have an unknown outcome";
         pub heartbeat_failures: Counter, "etcd_server_heartbeat_send_failures",
             "Number of heartbeats that the leader failed to send";
         pub promotions: Counter, "etcd_server_learner_promote_successes",

@@ -22,7 +22,7 @@ use orrery_types::KeyRange;
 
 struct AdminService {
     admin: Arc<Admin>,
-    router: orrery_migration::RequestRouter,
+    router: orrery_member::RequestRouter,
     admission: orrery_member::Admission,
     header: Header,
 }

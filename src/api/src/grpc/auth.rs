@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use tonic::{Request, Response};
 
-use crate::grpc::{RpcResult, credentials, header::Header, metrics::Proposals};
+use crate::grpc::{RpcResult, credentials, header::Header};
 use orrery_member::Admission;
 use orrery_proto::{
     authpb::{Permission, permission::Type},
@@ -33,7 +33,7 @@ use orrery_types::Revision;
 const ROOT: &str = "root";
 
 pub(crate) struct Auth {
-    pub(crate) proposals: Proposals,
+    pub(crate) router: orrery_member::RequestRouter,
     pub(crate) reader: Reader,
     pub(crate) auth: Authenticator,
     pub(crate) admission: Admission,
@@ -205,7 +205,7 @@ impl Auth {
         change: impl Operation<Reply = Revision>,
     ) -> Result<Option<ResponseHeader>, Error> {
         let permit = self.admission.admit_root(creds).await?;
-        Ok(self.header.at(self.proposals.propose(&permit, change).await?))
+        Ok(self.header.at(self.router.propose(&permit, change).await?))
     }
 
     /// Authorizes the caller before a password is hashed, so that only root can trigger that CPU

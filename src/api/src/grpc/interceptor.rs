@@ -34,7 +34,7 @@ use crate::grpc::{
     method::{self, Access, Method},
     readiness::Readiness,
     redirect::{RedirectScope, Redirection, StreamEnd, redirected},
-    require_leader, retry, stats,
+    request_log, require_leader, retry,
 };
 use orrery_requests::{PresentedCredentials, RequiredRole, observe};
 use orrery_settings::Settings;
@@ -201,11 +201,11 @@ impl Interceptor {
             };
         }
         // The KV service logs its own RPCs, with request details.
-        if method.is_long_lived() || method.service == stats::KV {
+        if method.is_long_lived() || method.service == request_log::KV {
             return super::watch::body::attach(self.run(method, request, next).await);
         }
         let remote = credentials::remote(request.extensions());
-        let log = stats::RequestLog::start((method.service, method.name), remote);
+        let log = request_log::RequestLog::start(method.service, method.name, remote);
         let slow = self.settings.warning_unary_request_duration;
         observe(pin!(self.run(method, request, next)), |_| log.end(slow)).await
     }

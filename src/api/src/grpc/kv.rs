@@ -1,269 +1,219 @@
-//! Executes admitted KV requests.
+//! The KV service, which the gRPC router, the fast path, the gateway, locks and elections share.
+//!
+//! Each RPC is validated and admitted, then executed and logged, and then charged if a rate limit
+//! applies.
 
+mod charging;
 pub(crate) mod large_response;
 mod point_reads;
 mod range_stream;
 mod read_only;
+mod reads;
 mod unmigrated_keys;
 mod write_response;
 
-use std::{pin::pin, sync::Arc, time::Instant};
+use std::pin::pin;
 
-use futures::FutureExt;
 use tonic::{Request, Response, Status};
-use tracing::Instrument;
 
 use self::{
-    large_response::{OpenView, PagedRead},
-    range_stream::Chunks,
+    charging::{cost_fn, must_settle},
     write_response::Reads,
 };
 use crate::grpc::{
     RpcResult,
-    consistency::{ReadMetadata, ReadPolicy, ReadRequirement},
-    credentials,
+    admission::{CallAdmission, run_charged},
+    consistency::ReadPolicy,
     header::Header,
-    metrics::Proposals,
     offload,
     readiness::Readiness,
-    validate,
+    request_log, validate,
 };
-use orrery_member::{Admission, Permit};
-use orrery_migration::RequestRouter;
+use orrery_member::{Permit, RequestRouter};
 use orrery_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_server,
 };
-use orrery_requests::{Error, Freshness, PresentedCredentials, ReadView, Reader, observe, spans};
+use orrery_requests::{Method, Reader, observe, uncancelled};
 use orrery_settings::Settings;
-use orrery_state_machine::View;
-use orrery_tables::{
-    migration::Side,
-    mvcc::{self, txn::is_serializable},
-};
-use orrery_telemetry::METRICS;
-use orrery_types::{RequestKind, Revision};
+use orrery_tables::mvcc::txn::{is_read_only, is_serializable};
+use orrery_types::Revision;
 
 pub(crate) use point_reads::PointReads;
 pub use range_stream::RangeStream;
 
 #[derive(Clone)]
 pub(crate) struct Kv {
-    pub(crate) proposals: Proposals,
+    pub(crate) calls: CallAdmission,
+    pub(crate) router: RequestRouter,
     pub(crate) reader: Reader,
     pub(crate) point_reads: PointReads,
-    pub(crate) router: RequestRouter,
-    pub(crate) admission: Admission,
     pub(crate) readiness: Readiness,
     pub(crate) header: Header,
     pub(crate) policy: ReadPolicy,
     pub(crate) settings: Settings,
 }
 
-impl Kv {
-    /// Serves a Range. In-process callers must read at most one key, because a large response gets
-    /// its keys only when it is written to the wire.
-    pub(crate) async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
-        let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
-        let (creds, range) = (credentials::extract(&request), request.into_inner());
-        if !required.is_local() {
-            self.readiness.require_full_service()?;
+// Frequent RPCs box their rate-limited path, because the whole future is copied when an RPC starts.
+impl kv_server::Kv for Kv {
+    type RangeStreamStream = RangeStream;
+
+    async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
+        let permit = self.calls.admit(&request, Ok(())).await?;
+        if permit.charge.is_none() {
+            return self.execute_range(request).await;
         }
-        validate::range(&range)?;
-        if self.router.side(&range)? == Side::Source {
-            // Boxed, here and below, because the future is large and rarely needed.
-            return Box::pin(self.source_range(&creds, range)).await;
-        }
-        let span = spans::for_range("range", &range);
-        let read = pin!(self.read(&creds, range, &required, large_response::read_range));
-        let (mut read, meta) = read.instrument(span).await?;
-        self.header.fill_read(&mut read.response.header);
-        let mut response = read.into_response(|| self.views())?;
-        self.policy.set_headers(&required, meta, response.metadata_mut());
-        Ok(response)
+        let cost = cost_fn(&permit, &request, charging::range);
+        Box::pin(run_charged(permit, |_| self.execute_range(request), cost)).await
     }
 
-    pub(crate) async fn range_stream(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> RpcResult<RangeStream> {
-        let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
-        let (creds, range) = (credentials::extract(&request), request.into_inner());
-        validate::range_stream(&range)?;
-        if self.router.side(&range)? == Side::Source {
-            return Box::pin(self.source_range_stream(&creds, range)).await;
+    async fn range_stream(&self, request: Request<RangeRequest>) -> RpcResult<RangeStream> {
+        let permit = self.calls.admit(&request, Ok(())).await?;
+        let range = request.get_ref().clone();
+        let call = self.read_range_stream(request);
+        let Some(mut charge) = permit.charge else { return call.await };
+        charge.count_as(Method::RangeStream);
+        let response = charge.meter().scope(call).await.inspect_err(|_| _ = charge.pay(&[]))?;
+        Ok(response.map(|messages| charging::stream(messages, charge, range)))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
+        let validity = validate::put(request.get_ref(), &self.settings);
+        let permit = self.calls.admit(&request, validity).await?;
+        if permit.charge.is_none() {
+            return self.execute_put(permit, request).await;
         }
-        let span = spans::for_range("range_streaming", &range);
-        let read = self.read(&creds, range, &required, Chunks::begin).instrument(span);
-        let (chunks, meta) = read.await?;
-        let mut header = chunks.header();
-        self.header.fill_read(&mut header);
-        let messages = chunks.into_stream(header, self.views(), self.settings.max_request_bytes);
-        let mut response = Response::new(messages);
-        self.policy.set_headers(&required, meta, response.metadata_mut());
-        Ok(response)
+        let cost = cost_fn(&permit, &request, charging::put);
+        Box::pin(run_charged(permit, |permit| self.execute_put(permit, request), cost)).await
     }
 
-    pub(crate) async fn put(
+    async fn delete_range(
         &self,
-        permit: &Permit,
-        request: Request<PutRequest>,
-    ) -> RpcResult<PutResponse> {
-        let put = request.into_inner();
-        let mut response = self.proposals.propose(permit, put).await?;
-        self.header.fill(&mut response.header);
-        Ok(Response::new(response))
-    }
-
-    pub(crate) async fn delete_range(
-        &self,
-        permit: &Permit,
         request: Request<DeleteRangeRequest>,
     ) -> RpcResult<DeleteRangeResponse> {
-        let delete = request.into_inner();
-        let memory = self.reserve(Reads::of_delete(&delete)).await?;
-        let mut response = self.proposals.propose(permit, delete).await?;
-        self.header.fill(&mut response.header);
-        Ok(offload::respond_holding(response, memory))
-    }
-
-    pub(crate) async fn txn(
-        &self,
-        permit: &Permit,
-        request: Request<TxnRequest>,
-    ) -> RpcResult<TxnResponse> {
-        // A transaction that may write goes through the log, so consistency levels do not apply.
-        let Some(serializable) = is_serializable(request.get_ref()) else {
-            let txn = request.into_inner();
-            let memory = self.reserve(Reads::of_txn(&txn)).await?;
-            let mut response = self.proposals.propose(permit, txn).await?;
-            self.header.fill(&mut response.header);
-            return Ok(offload::respond_holding(response, memory));
-        };
-        let required = self.policy.for_read(&request, serializable).await?;
-        let (creds, txn) = (credentials::extract(&request), request.into_inner());
-        if self.router.side(&txn)? == Side::Source {
-            return Box::pin(self.source_txn(&creds, txn)).await;
+        let validity = validate::delete_range(request.get_ref(), &self.settings);
+        let permit = self.calls.admit(&request, validity).await?;
+        let cost = cost_fn(&permit, &request, charging::delete);
+        if !must_settle(&permit, request.get_ref()) {
+            return run_charged(permit, |permit| self.execute_delete(permit, request), cost).await;
         }
-        let span = spans::for_read_only_txn(&txn);
-        let (mut read, meta) = self.read_txn(&creds, txn, &required).instrument(span).await?;
-        self.header.fill_read(&mut read.response.header);
-        let mut response = read.into_response(|| self.views())?;
-        self.policy.set_headers(&required, meta, response.metadata_mut());
-        Ok(response)
+        let this = self.clone();
+        let call = |permit| async move { this.execute_delete(permit, request).await };
+        uncancelled(Box::pin(run_charged(permit, call, cost))).await
     }
 
-    pub(crate) async fn compact(
-        &self,
-        permit: &Permit,
-        request: Request<CompactionRequest>,
-    ) -> RpcResult<CompactionResponse> {
-        let compact = request.into_inner();
-        let revision = self.proposals.propose(permit, compact).await?;
-        if compact.physical && !self.router.has_prefix() {
-            let rev = Revision::from_wire(compact.revision).unwrap_or(Revision::ZERO);
-            self.reader.wait_compacted(rev).await?;
+    async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
+        let permit = self.admit_txn(&request).await?;
+        if must_settle(&permit, request.get_ref()) && !is_read_only(request.get_ref()) {
+            let this = self.clone();
+            return uncancelled(Box::pin(async move { this.run_txn(permit, request).await })).await;
         }
-        Ok(Response::new(CompactionResponse { header: self.header.at(revision) }))
+        self.run_txn(permit, request).await
     }
 
-    fn views(&self) -> OpenView {
-        let reader = self.reader.clone();
-        Arc::new(move || {
-            let reader = reader.clone();
-            async move { reader.view(Freshness::Any).await }.boxed()
-        })
-    }
-
-    async fn view(&self, required: &ReadRequirement) -> Result<ReadView, Error> {
-        self.router.refresh(required.view(&self.reader).await?, required.freshness).await
-    }
-
-    /// Runs `read` on a view that meets `required`, and records the request metrics.
-    async fn read<T: Send + 'static>(
-        &self,
-        creds: &PresentedCredentials,
-        range: RangeRequest,
-        required: &ReadRequirement,
-        read: fn(View, &RangeRequest) -> Result<T, mvcc::Error>,
-    ) -> Result<(T, ReadMetadata), Status> {
-        let read = pin!(self.read_fresh(creds, range, required, read));
-        observe(read, record_read(RequestKind::Range, required)).await
-    }
-
-    async fn read_fresh<T: Send + 'static>(
-        &self,
-        creds: &PresentedCredentials,
-        range: RangeRequest,
-        required: &ReadRequirement,
-        read: fn(View, &RangeRequest) -> Result<T, mvcc::Error>,
-    ) -> Result<(T, ReadMetadata), Status> {
-        let ReadView { view, staleness } = self.view(required).await?;
-        let meta = ReadMetadata { revision: view.keys().revision(), staleness };
-        // Check again: catching up may have revealed a prefix migration.
-        self.router.check_local(&range)?;
-        self.admission.check(creds, &view, |authz| authz.range(&range)).await?;
-        let permit = large_response::sort_permit(large_response::sorts_by_value(&range)).await;
-        let start = Instant::now();
-        let read = pin!(async move {
-            if range.range_end.is_empty() {
-                return self.point_reads.run(move || read(view, &range)).await;
-            }
-            let _guard = view.keys().snapshot().cancel_on_drop();
-            offload::holding(permit, move || read(view, &range)).await
-        });
-        let read = observe(read, |read| {
-            METRICS.keys.ranges.inc();
-            METRICS.operations.observe_range(read.is_some_and(Result::is_ok), start.elapsed());
-        });
-        read.await.map(|read| (read, meta))
-    }
-
-    async fn read_txn(
-        &self,
-        creds: &PresentedCredentials,
-        txn: TxnRequest,
-        required: &ReadRequirement,
-    ) -> Result<(PagedRead<TxnResponse>, ReadMetadata), Status> {
-        let read = pin!(self.read_txn_fresh(creds, txn, required));
-        let read = observe(read, record_read(RequestKind::ReadonlyTxn, required)).await;
-        let ranges = read.as_ref().map_or(0, |(read, _)| read.response.responses.len() as u64);
-        METRICS.keys.ranges.inc_by(ranges);
-        read
-    }
-
-    async fn read_txn_fresh(
-        &self,
-        creds: &PresentedCredentials,
-        txn: TxnRequest,
-        required: &ReadRequirement,
-    ) -> Result<(PagedRead<TxnResponse>, ReadMetadata), Status> {
-        let ReadView { view, staleness } = self.view(required).await?;
-        let meta = ReadMetadata { revision: view.keys().revision(), staleness };
-        self.router.check_local(&txn)?;
-        self.admission.check(creds, &view, |authz| authz.txn(&txn)).await?;
-        let sorts_by_value = read_only::ranges(&txn).any(large_response::sorts_by_value);
-        let permit = large_response::sort_permit(sorts_by_value).await;
-        let read = if read_only::is_short(&txn) {
-            self.point_reads.run(move || large_response::read_txn(view, &txn)).await
-        } else {
-            let _guard = view.keys().snapshot().cancel_on_drop();
-            offload::holding(permit, move || large_response::read_txn(view, &txn)).await
-        };
-        read.map(|read| (read, meta))
+    async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
+        let validity = validate::compact(request.get_ref(), &self.settings);
+        let permit = self.calls.admit(&request, validity).await?;
+        run_charged(permit, |permit| self.execute_compact(permit, request), |_| Vec::new()).await
     }
 }
 
-/// Returns a function that records the outcome of a read that starts now.
-fn record_read<T>(
-    kind: RequestKind,
-    required: &ReadRequirement,
-) -> impl FnOnce(Option<&Result<T, Status>>) + use<T> {
-    let (start, level) = (Instant::now(), required.level);
-    move |read| {
-        let is_ok = read.is_some_and(Result::is_ok);
-        METRICS.reads.record(level, is_ok);
-        METRICS.operations.observe_request(kind, is_ok, start.elapsed());
+impl Kv {
+    /// The admission of a transaction. Has no effect on the store.
+    pub(crate) async fn admit_txn(&self, request: &Request<TxnRequest>) -> Result<Permit, Status> {
+        let txn = request.get_ref();
+        let mut validity = validate::txn(txn, &self.settings);
+        if validity.is_ok() && !is_read_only(txn) {
+            validity = validate::size(txn, &self.settings);
+        }
+        self.calls.admit(request, validity).await
+    }
+
+    /// Executes and charges an admitted transaction.
+    pub(crate) async fn run_txn(
+        &self,
+        permit: Permit,
+        request: Request<TxnRequest>,
+    ) -> RpcResult<TxnResponse> {
+        if permit.charge.is_none() {
+            return self.execute_txn(permit, request).await;
+        }
+        let cost = cost_fn(&permit, &request, charging::txn);
+        Box::pin(run_charged(permit, |permit| self.execute_txn(permit, request), cost)).await
+    }
+
+    async fn execute_range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
+        let log = request_log::start(&request, &self.settings);
+        observe(pin!(self.read_range(request)), log).await
+    }
+
+    async fn execute_put(
+        &self,
+        permit: Permit,
+        request: Request<PutRequest>,
+    ) -> RpcResult<PutResponse> {
+        let log = request_log::start(&request, &self.settings);
+        let put = request.into_inner();
+        let write = pin!(async {
+            let mut response = self.router.propose(&permit, put).await?;
+            self.header.fill(&mut response.header);
+            Ok(Response::new(response))
+        });
+        observe(write, log).await
+    }
+
+    async fn execute_delete(
+        &self,
+        permit: Permit,
+        request: Request<DeleteRangeRequest>,
+    ) -> RpcResult<DeleteRangeResponse> {
+        let log = request_log::start(&request, &self.settings);
+        let delete = request.into_inner();
+        let write = pin!(async {
+            let memory = self.reserve(Reads::of_delete(&delete)).await?;
+            let mut response = self.router.propose(&permit, delete).await?;
+            self.header.fill(&mut response.header);
+            Ok(offload::respond_holding(response, memory))
+        });
+        observe(write, log).await
+    }
+
+    async fn execute_txn(
+        &self,
+        permit: Permit,
+        request: Request<TxnRequest>,
+    ) -> RpcResult<TxnResponse> {
+        let log = request_log::start(&request, &self.settings);
+        let call = pin!(async {
+            if let Some(serializable) = is_serializable(request.get_ref()) {
+                return self.read_txn(request, serializable).await;
+            }
+            // A transaction that may write goes through the log, so no consistency level applies.
+            let txn = request.into_inner();
+            let memory = self.reserve(Reads::of_txn(&txn)).await?;
+            let mut response = self.router.propose(&permit, txn).await?;
+            self.header.fill(&mut response.header);
+            Ok(offload::respond_holding(response, memory))
+        });
+        observe(call, log).await
+    }
+
+    async fn execute_compact(
+        &self,
+        permit: Permit,
+        request: Request<CompactionRequest>,
+    ) -> RpcResult<CompactionResponse> {
+        let log = request_log::start(&request, &self.settings);
+        let compact = request.into_inner();
+        let write = pin!(async {
+            let revision = self.router.propose(&permit, compact).await?;
+            if compact.physical && !self.router.has_prefix() {
+                let compacted = Revision::from_wire(compact.revision).unwrap_or(Revision::ZERO);
+                self.reader.wait_compacted(compacted).await?;
+            }
+            Ok(Response::new(CompactionResponse { header: self.header.at(revision) }))
+        });
+        observe(write, log).await
     }
 }
 

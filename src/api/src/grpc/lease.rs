@@ -12,11 +12,10 @@ use crate::grpc::{
     admission::{CallAdmission, run_charged},
     credentials,
     header::Header,
-    metrics::Proposals,
     validate,
 };
 use orrery_member::Node;
-use orrery_migration::RequestRouter;
+use orrery_member::RequestRouter;
 use orrery_proto::{
     etcdserverpb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -33,7 +32,6 @@ use orrery_types::LeaseId;
 
 #[derive(Clone)]
 pub(crate) struct Lease {
-    proposals: Proposals,
     router: RequestRouter,
     reader: Reader,
     calls: CallAdmission,
@@ -46,7 +44,7 @@ impl lease_server::Lease for Lease {
         let call = |permit| async move {
             // Validate after admission: in etcd, an alarm takes precedence over an oversized TTL.
             validate::lease_grant(req.get_ref())?;
-            let mut response = self.proposals.propose(&permit, req.into_inner()).await?;
+            let mut response = self.router.propose(&permit, req.into_inner()).await?;
             self.header.fill(&mut response.header);
             Ok(Response::new(response))
         };
@@ -59,7 +57,7 @@ impl lease_server::Lease for Lease {
     ) -> RpcResult<LeaseRevokeResponse> {
         let permit = self.calls.admit(&req, validate::lease_revoke(req.get_ref())).await?;
         let call = |permit| async move {
-            let revision = self.proposals.propose(&permit, req.into_inner()).await?;
+            let revision = self.router.propose(&permit, req.into_inner()).await?;
             Ok(Response::new(LeaseRevokeResponse { header: self.header.at(revision) }))
         };
         run_charged(permit, call, |_| Vec::new()).await
@@ -105,14 +103,8 @@ fn list_cost(response: &Response<impl Message>, count: usize) -> Vec<OpCost> {
 }
 
 impl Lease {
-    pub(crate) fn new(
-        node: &Node,
-        proposals: Proposals,
-        header: Header,
-        calls: CallAdmission,
-    ) -> Lease {
-        let (router, reader) = (node.router.clone(), node.reader.clone());
-        Lease { proposals, router, reader, calls, header }
+    pub(crate) fn new(node: &Node, header: Header, calls: CallAdmission) -> Lease {
+        Lease { router: node.router.clone(), reader: node.reader.clone(), calls, header }
     }
 
     async fn time_to_live(

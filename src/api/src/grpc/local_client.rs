@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
-use crate::grpc::{admission::set_cost, admitted_kv::AdmittedKv, kv::Kv, lease::Lease};
+use crate::grpc::{admission::set_cost, kv::Kv, lease::Lease};
 use orrery_member::{Node, Permit};
 use orrery_proto::{
     etcdserverpb::{
@@ -30,7 +30,7 @@ type AdmittedTxn = (Permit, Request<TxnRequest>);
 pub(crate) struct Services(Arc<Inner>);
 
 struct Inner {
-    kv: AdmittedKv,
+    kv: Kv,
     lease: Lease,
     hub: WatchHub,
     cleanup: TaskTracker,
@@ -38,7 +38,7 @@ struct Inner {
 
 impl Services {
     /// Shutdown waits for the tasks in `cleanup`.
-    pub(crate) fn new(kv: AdmittedKv, lease: Lease, node: &Node, cleanup: TaskTracker) -> Services {
+    pub(crate) fn new(kv: Kv, lease: Lease, node: &Node, cleanup: TaskTracker) -> Services {
         Services(Arc::new(Inner { kv, lease, hub: node.watch.clone(), cleanup }))
     }
 
@@ -78,7 +78,7 @@ impl Client {
     pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
         // This client's watches are local, so the keys must be local too.
         self.kv().router.check_local(&range)?;
-        Ok(self.record(self.services.0.kv.range(self.request(range)).await?))
+        Ok(self.record(self.kv().range(self.request(range)).await?))
     }
 
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
@@ -89,17 +89,17 @@ impl Client {
     pub(crate) async fn admit(&self, txn: TxnRequest) -> Result<AdmittedTxn, Status> {
         self.kv().router.check_local(&txn)?;
         let request = self.request(txn);
-        Ok((self.services.0.kv.admit_txn(&request).await?, request))
+        Ok((self.kv().admit_txn(&request).await?, request))
     }
 
     /// The execution phase of [`Client::txn`].
     pub(crate) async fn run(&self, (permit, request): AdmittedTxn) -> Result<TxnResponse, Status> {
-        Ok(self.record(Box::pin(self.services.0.kv.run_txn(permit, request)).await?))
+        Ok(self.record(Box::pin(self.kv().run_txn(permit, request)).await?))
     }
 
     pub(crate) async fn delete(&self, key: Bytes) -> Result<DeleteRangeResponse, Status> {
         let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-        Ok(self.record(self.services.0.kv.delete_range(self.request(delete)).await?))
+        Ok(self.record(self.kv().delete_range(self.request(delete)).await?))
     }
 
     /// Grants a lease and returns its id.
@@ -116,7 +116,7 @@ impl Client {
     pub(crate) async fn read_access(
         &self,
     ) -> Result<orrery_requests::ReadAccess, orrery_requests::Error> {
-        self.kv().admission.read_access(&super::credentials::extract(&self.request(()))).await
+        self.kv().calls.admission.read_access(&super::credentials::extract(&self.request(()))).await
     }
 
     /// Tells the audit log that the caller observes `keys`, until the result is dropped.
@@ -125,7 +125,7 @@ impl Client {
         keys: &KeyRange,
     ) -> Option<orrery_requests::AuditedWatch> {
         let creds = super::credentials::extract(&self.request(()));
-        self.kv().admission.note_watch(&creds, "Observe", keys).await
+        self.kv().calls.admission.note_watch(&creds, "Observe", keys).await
     }
 
     /// Fills in a header, except for its revision.
@@ -136,7 +136,7 @@ impl Client {
     /// Builds the caller's response, including the total cost if rate limiting is enabled.
     pub(crate) fn respond<A>(&self, message: A) -> Response<A> {
         let mut response = Response::new(message);
-        if self.services.0.kv.calls.admission.has_rate_limits() {
+        if self.kv().calls.admission.has_rate_limits() {
             set_cost(Units(self.spent.load(Ordering::Relaxed)), response.metadata_mut());
         }
         response
@@ -150,7 +150,7 @@ impl Client {
     }
 
     fn kv(&self) -> &Kv {
-        &self.services.0.kv.inner.kv
+        &self.services.0.kv
     }
 
     fn request<T>(&self, message: T) -> Request<T> {

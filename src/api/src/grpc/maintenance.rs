@@ -8,7 +8,7 @@ use tracing::{info, warn};
 
 use crate::grpc::{
     RpcResult, credentials, downgrade::downgrade, error::RpcError, header::Header,
-    metrics::Proposals, offload::offload, snapshot, version,
+    offload::offload, snapshot, version,
 };
 use orrery_member::{Admission, Membership, Node, StatusHandle};
 use orrery_proto::etcdserverpb::{
@@ -36,22 +36,20 @@ pub(crate) struct Maintenance {
     reader: Reader,
     membership: Membership,
     downgrades: Downgrades,
-    proposals: Proposals,
     quota: Quota,
     exporter: SnapshotExporter,
-    router: orrery_migration::RequestRouter,
+    router: orrery_member::RequestRouter,
     admission: Admission,
     header: Header,
 }
 
 impl Maintenance {
-    pub(crate) fn new(node: &Node, proposals: Proposals, header: Header) -> Maintenance {
+    pub(crate) fn new(node: &Node, header: Header) -> Maintenance {
         Maintenance {
             status: node.status.clone(),
             reader: node.reader.clone(),
             membership: node.membership.clone(),
             downgrades: node.downgrades.clone(),
-            proposals,
             quota: node.quota.clone(),
             exporter: node.exporter.clone(),
             router: node.router.clone(),
@@ -106,7 +104,7 @@ impl maintenance_server::Maintenance for Maintenance {
             }
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) => {
                 let permit = self.admission.admit_root(&creds).await?;
-                self.proposals.propose(&permit, req).await?
+                self.router.propose(&permit, req).await?
             }
             Err(_) => AlarmResponse { header: self.header.latest().await?, alarms: Vec::new() },
         };

@@ -2,16 +2,13 @@
 
 mod clients;
 
-use std::{pin::pin, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tonic::Code;
 
 use crate::grpc::method;
 pub(crate) use clients::ClientVersions;
-use orrery_member::{Node, Permit};
-use orrery_migration::RequestRouter;
-use orrery_requests::{Error, Operation, observe};
 use orrery_telemetry::{Family, Histogram, Registrar, metrics};
 
 /// The `grpc_code` label values, in numeric order.
@@ -53,10 +50,6 @@ metrics! {
             "Total bytes received from gRPC clients";
         sent_bytes: Counter, "etcd_network_client_grpc_sent_bytes",
             "Total bytes sent to gRPC clients";
-        proposals_pending: Gauge, "etcd_server_proposals_pending",
-            "Number of client proposals in flight on this member";
-        proposals_failed: Counter, "etcd_server_proposals_failed",
-            "Number of client proposals on this member that failed or have an unknown outcome";
     }
 }
 
@@ -70,8 +63,6 @@ pub struct Metrics {
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
     pub(crate) clients: ClientVersions,
-    proposals_pending: Gauge,
-    proposals_failed: Counter,
 }
 
 /// The value of `--metrics`.
@@ -138,52 +129,12 @@ impl Metrics {
             received_bytes: families.received_bytes,
             sent_bytes: families.sent_bytes,
             clients: ClientVersions::register(registry),
-            proposals_pending: families.proposals_pending,
-            proposals_failed: families.proposals_failed,
         }
     }
 
     /// Returns the counters of the method at `index` in [`method::ALL`].
     pub(crate) fn method(&self, index: usize) -> &MethodCounters {
         &self.methods[index]
-    }
-}
-
-/// Wraps a [`RequestRouter`] with the pending and failed proposal metrics.
-#[derive(Clone)]
-pub(crate) struct Proposals {
-    router: RequestRouter,
-    metrics: Metrics,
-}
-
-impl Proposals {
-    pub(crate) fn new(node: &Node, metrics: Metrics) -> Proposals {
-        Proposals { router: node.router.clone(), metrics }
-    }
-
-    pub(crate) async fn propose<O: Operation>(
-        &self,
-        permit: &Permit,
-        operation: O,
-    ) -> Result<O::Reply, Error> {
-        self.metrics.proposals_pending.inc();
-        observe(pin!(self.router.propose(permit.caller(), operation)), |outcome| {
-            self.metrics.proposals_pending.dec();
-            if has_failed(outcome) {
-                self.metrics.proposals_failed.inc();
-            }
-        })
-        .await
-    }
-}
-
-/// Returns whether a proposal counts as failed. It has no `outcome` if its call was cancelled.
-fn has_failed<T>(outcome: Option<&Result<T, Error>>) -> bool {
-    match outcome {
-        // A rejection is a definite outcome, and a redirected write was not proposed.
-        Some(Ok(_) | Err(Error::Redirected | Error::Rejected(_))) => false,
-        Some(Err(Error::Source(orrery_source_client::Error::Rejected { .. }))) => false,
-        Some(Err(_)) | None => true,
     }
 }
 
@@ -215,18 +166,9 @@ mod tests {
             "etcd_network_client_grpc_sent_bytes_total 0",
             "grpc_server_handling_seconds_bucket{le=\"0.005\",grpc_type=\"unary\",\
              grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 0",
-            "etcd_server_proposals_failed_total 0",
-            "etcd_server_proposals_pending 0",
         ] {
             assert!(text.lines().any(|l| l == line), "{line}\n{text}");
         }
-    }
-
-    #[test]
-    fn proposal_without_a_definite_outcome_has_failed() {
-        let outcomes =
-            [Some(Ok(())), Some(Err(Error::Redirected)), Some(Err(Error::Timeout)), None];
-        assert_eq!(outcomes.map(|it| has_failed(it.as_ref())), [false, false, true, true]);
     }
 
     #[test]

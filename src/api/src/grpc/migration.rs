@@ -11,7 +11,7 @@ use orrery_proto::connect::{
 
 struct MigrationService {
     migrations: orrery_migration::Migrations,
-    router: orrery_migration::RequestRouter,
+    router: orrery_member::RequestRouter,
     header: Header,
 }
 
@@ -32,7 +32,7 @@ impl clusters_server::Clusters for MigrationService {
     async fn list(&self, req: Request<ClustersListRequest>) -> RpcResult<ClustersResponse> {
         let mut response = self.request(Action::List(req.into_inner())).await?;
         let reports = &mut response.get_mut().clusters;
-        reports.iter_mut().try_for_each(|report| self.router.protect_report(report))?;
+        reports.iter_mut().try_for_each(|report| self.router.migration.protect_report(report))?;
         Ok(response)
     }
 
@@ -53,7 +53,7 @@ impl MigrationService {
     async fn request(&self, action: Action) -> RpcResult<ClustersResponse> {
         // Otherwise anybody could end the migration, and its protection with it.
         if !matches!(action, Action::List(_)) {
-            self.router.check_protected()?;
+            self.router.migration.check_protected()?;
         }
         let response = self.migrations.request(action).await?;
         Ok(Response::new(ClustersResponse { header: self.header.without_revision(), ..response }))

@@ -34,8 +34,8 @@ use self::{
 use crate::grpc::{
     Service, consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status,
 };
+use orrery_member::RequestRouter;
 use orrery_member::{Admission, Node};
-use orrery_migration::RequestRouter;
 use orrery_proto::etcdserverpb::{
     ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion, watch_server,
@@ -67,7 +67,7 @@ pub(crate) struct Watch {
     opened: Arc<AtomicU32>,
 }
 
-pub(crate) fn service(node: &Node, (header, policy): (&Header, &ReadPolicy)) -> Service {
+pub(crate) fn service(node: &Node, header: &Header, policy: &ReadPolicy) -> Service {
     let watch = Watch {
         hub: node.watch.clone(),
         reader: node.reader.clone(),
@@ -113,6 +113,8 @@ impl watch_server::Watch for Watch {
         };
         let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
         let responses = responses((session, split), request.into_inner(), triggers, fill, admit);
+        // tonic would encode each response anew for every stream. The hub encodes an event once for
+        // all, so the stream for tonic is empty, and the interceptor sends the one in the extension.
         let mut response = Response::new(stream::empty().boxed());
         let chunks = self.hub.encode(responses.map_err(super::status::WatchStatus).boxed());
         let chunks = chunks.map_err(|status| status.0).boxed();

@@ -5,18 +5,19 @@ use std::collections::HashSet;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
-use orrery_proto::{connect::Stage, etcdserverpb::LeaseTimeToLiveRequest};
+use super::{ForwardPermit, MigrationRouter, RETRY, Route, rejected};
+use orrery_proto::etcdserverpb::LeaseTimeToLiveRequest;
 use orrery_requests::{Error, Freshness, TimeToLive};
 use orrery_source_client::Link;
 use orrery_state_machine::View;
 use orrery_tables::migration::Rejection as StandbyError;
 use orrery_types::LeaseId;
 
-impl RequestRouter {
+// The futures are boxed, because they are otherwise compiled in each crate that polls them.
+impl MigrationRouter {
     /// Routed version of [`Leases::keep_alive`](orrery_requests::Leases::keep_alive).
-    pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        let remote = |link: Link, read_only| async move {
+    pub fn keep_alive(&self, id: LeaseId) -> BoxFuture<'_, Result<Option<i64>, Error>> {
+        let remote = move |link: Link, read_only| async move {
             if read_only {
                 return Err(rejected(StandbyError::ReadOnly));
             }
@@ -25,7 +26,7 @@ impl RequestRouter {
             self.record_renewal(id.get());
             Ok(link.renew(vec![id.get()]).await?.pop().filter(|ttl| *ttl > 0))
         };
-        self.dispatch(|| self.deps().leases.keep_alive(id), remote, Option::or).await
+        Box::pin(self.dispatch(move || self.deps().leases.keep_alive(id), remote, Option::or))
     }
 
     /// Routed version of [`Leases::time_to_live`](orrery_requests::Leases::time_to_live).
@@ -35,7 +36,6 @@ impl RequestRouter {
             let ttl = TimeToLive { remaining_secs: resp.ttl, granted_secs: resp.granted_ttl };
             Ok((resp.granted_ttl > 0).then_some(ttl))
         };
-        // Boxed, because a future is otherwise compiled in each crate that polls it.
         Box::pin(self.dispatch(move || self.deps().leases.time_to_live(id), remote, Option::or))
     }
 
@@ -51,7 +51,6 @@ impl RequestRouter {
             ids.extend(remote.into_iter().filter(|id| !local.contains(id)));
             (view, ids)
         };
-        // Boxed, because a future is otherwise compiled in each crate that polls it.
         Box::pin(self.dispatch(|| self.deps().leases.list(), remote, merge))
     }
 
@@ -68,9 +67,6 @@ impl RequestRouter {
         L: Future<Output = Result<T, Error>>,
         R: Future<Output = Result<T, Error>>,
     {
-        if self.stage() == Stage::Watched {
-            return local().await;
-        }
         let deadline = self.deadline();
         let call = async {
             loop {
@@ -98,13 +94,10 @@ impl RequestRouter {
                 sleep(RETRY).await;
             }
         };
-        let call = async {
-            match call.await? {
-                (resp, false) => Ok(resp),
-                (resp, true) => Ok(merge(resp, remote(self.link(deadline).await?, false).await?)),
-            }
-        };
-        // Boxed because the future is large and rarely used.
-        Box::pin(call).await
+        let (resp, is_shared) = call.await?;
+        if !is_shared {
+            return Ok(resp);
+        }
+        Ok(merge(resp, remote(self.link(deadline).await?, false).await?))
     }
 }

@@ -4,13 +4,13 @@
 //! authenticate those: by certificate, or as users. `connect` checks the leader. Every member also
 //! checks itself for each request, because its flags and the users can change at any time.
 
-use super::RequestRouter;
+use super::MigrationRouter;
 use orrery_proto::connect::{ClusterReport, Source, Stage};
 use orrery_requests::Error;
 
 const REMEDY: &str = "serve clients only over https, with --client-cert-auth and --trusted-ca-file";
 
-impl RequestRouter {
+impl MigrationRouter {
     /// Returns why this member may serve the data of `source` only while authentication is enabled.
     pub(crate) fn exposure(&self, source: &Source) -> Option<String> {
         (!self.deps().verifies_clients && uses_certificate(source)).then(|| {

@@ -1,12 +1,13 @@
 //! Reads on a standby. All are served locally. A read that must be fresh first fetches the source's
 //! revision, much as a follower fetches a read index.
 
+use futures::future::BoxFuture;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{RETRY, RequestRouter, check_follows, lock, rejected};
+use super::{MigrationRouter, RETRY, check_follows, lock, rejected};
 use orrery_proto::connect::Stage;
 use orrery_requests::{Error, Freshness, ReadView, StalenessBound, read::coalesce};
 use orrery_tables::migration::Rejection as StandbyError;
@@ -17,11 +18,11 @@ pub(super) const QUEUE_MAX: usize = 4096;
 
 pub(super) type Waiter = oneshot::Sender<Result<i64, Error>>;
 
-impl RequestRouter {
+impl MigrationRouter {
     /// Checks that there is data to serve.
     ///
     /// # Errors
-    /// Fails during the standby's initial copy, and like [`RequestRouter::check_protected`].
+    /// Fails during the standby's initial copy, and like [`MigrationRouter::check_protected`].
     pub fn check_readable(&self) -> Result<(), Error> {
         match self.stage() {
             Stage::Copying => Err(rejected(StandbyError::Copying)),
@@ -34,12 +35,13 @@ impl RequestRouter {
     ///
     /// # Errors
     /// Fails if the source is unreachable or its revision is not mirrored in time.
-    pub async fn refresh(&self, read: ReadView, freshness: Freshness) -> Result<ReadView, Error> {
-        if self.stage() == Stage::Watched {
-            return Ok(read);
-        }
+    pub fn refresh(
+        &self,
+        read: ReadView,
+        freshness: Freshness,
+    ) -> BoxFuture<'_, Result<ReadView, Error>> {
         // Boxed because the future is large and rarely used.
-        Box::pin(self.catch_up(read, freshness)).await
+        Box::pin(self.catch_up(read, freshness))
     }
 
     async fn catch_up(&self, read: ReadView, freshness: Freshness) -> Result<ReadView, Error> {

@@ -9,7 +9,7 @@ use futures::Stream;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use super::{RETRY, RequestRouter, Route, check_follows, lock, rejected, writes};
+use super::{MigrationRouter, RETRY, Route, check_follows, lock, rejected, writes};
 use crate::sync::leases;
 use orrery_proto::{
     command::command::Operation,
@@ -27,31 +27,14 @@ use orrery_types::{LeaseId, Revision};
 /// Timeout for a read on the source; long enough for a large list.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl RequestRouter {
-    /// Returns whether only a prefix is being migrated.
-    pub fn has_prefix(&self) -> bool {
-        !self.deps().connections.borrow().standby.prefix.is_empty()
+impl MigrationRouter {
+    pub(super) fn has_prefix(&self) -> bool {
+        self.deps().connections.borrow().has_prefix()
     }
 
     /// Waits until no prefix migration is active, so that all keys are served locally.
     pub async fn wait_no_prefix(&self) {
         self.wait_for(|s| s.prefix.is_empty()).await;
-    }
-
-    /// Returns the side that owns the keys of `request`, according to the locally applied state.
-    ///
-    /// # Errors
-    /// Fails if the request spans both sides.
-    pub fn side(&self, request: &impl KeyedRequest) -> Result<Side, Error> {
-        request.side(&self.deps().connections.borrow().standby.prefix).map_err(rejected)
-    }
-
-    /// Checks a request that can only be served from local keys.
-    ///
-    /// # Errors
-    /// Fails if the request includes unmigrated keys.
-    pub fn check_local(&self, request: &impl KeyedRequest) -> Result<(), Error> {
-        request.check_local(&self.deps().connections.borrow().standby.prefix).map_err(rejected)
     }
 
     /// Forwards an already authorized read to the source.
@@ -75,7 +58,7 @@ impl RequestRouter {
     /// Forwards an already authorized streaming RPC to the source.
     ///
     /// # Errors
-    /// Same as [`RequestRouter::forward_read`].
+    /// Same as [`MigrationRouter::forward_read`].
     pub async fn forward_stream<Q, A>(
         &self,
         path: &'static str,
@@ -100,7 +83,8 @@ impl RequestRouter {
     ) -> Result<Option<(Reply, Revision)>, Error> {
         match operation {
             Operation::Put(_) | Operation::DeleteRange(_) | Operation::Txn(_) => {
-                if self.side(operation)? == Side::Local {
+                let side = operation.side(&self.deps().connections.borrow().standby.prefix);
+                if side.map_err(rejected)? == Side::Local {
                     return Ok(None);
                 }
                 self.record_forward(operation);

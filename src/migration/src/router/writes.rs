@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ForwardPermit, RETRY, RequestRouter, Route, rejected};
+use super::{ForwardPermit, MigrationRouter, RETRY, Route, rejected};
 use crate::monitor::direct_writes::is_revocation;
 use orrery_proto::{
     command::command,
@@ -31,7 +31,7 @@ pub(super) struct SourceReply {
     change: Option<Change>,
 }
 
-impl RequestRouter {
+impl MigrationRouter {
     /// Like [`Proposer::propose`](orrery_requests::Proposer::propose), on whichever side accepts
     /// writes.
     pub async fn propose<O: Operation>(
@@ -39,22 +39,15 @@ impl RequestRouter {
         caller: &Caller,
         operation: O,
     ) -> Result<O::Reply, Error> {
-        if self.stage() == Stage::Watched {
-            return self.deps().proposer.propose(caller, operation).await;
-        }
         let (reply, revision) = self.boxed_write(caller, operation.into_operation()).await?;
         O::reply(reply, revision).ok_or(Error::Stopped)
     }
 
-    /// Compacts the local history only, without forwarding to the source.
-    ///
-    /// # Errors
-    /// Same as [`Proposer::propose`](orrery_requests::Proposer::propose).
-    pub async fn compact_local(&self, compaction: CompactionRequest) -> Result<Revision, Error> {
+    /// Waits until the local history may be compacted without harm to reverse sync.
+    pub async fn wait_compactable(&self, compaction: &CompactionRequest) {
         if self.stage() == Stage::Moved && !self.has_prefix() {
-            self.wait_for_sync(&compaction).await;
+            self.wait_for_sync(compaction).await;
         }
-        self.deps().proposer.propose(&Caller::default(), compaction).await
     }
 
     /// The future is large and rarely used, and would be compiled in each crate that polls it.

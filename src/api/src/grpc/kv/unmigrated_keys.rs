@@ -19,7 +19,7 @@ impl Kv {
         range: RangeRequest,
     ) -> RpcResult<RangeResponse> {
         self.authorize(creds, |authz| authz.range(&range)).await?;
-        let mut response = self.router.forward_read(range).await?;
+        let mut response = self.router.migration.forward_read(range).await?;
         self.header.fill(&mut response.header);
         Ok(offload::respond(response))
     }
@@ -30,7 +30,7 @@ impl Kv {
         txn: TxnRequest,
     ) -> RpcResult<TxnResponse> {
         self.authorize(creds, |authz| authz.txn(&txn)).await?;
-        let mut response = self.router.forward_read(txn).await?;
+        let mut response = self.router.migration.forward_read(txn).await?;
         self.header.fill(&mut response.header);
         Ok(offload::respond(response))
     }
@@ -42,7 +42,7 @@ impl Kv {
     ) -> RpcResult<RangeStream> {
         self.authorize(creds, |authz| authz.range(&range)).await?;
         let path = "/etcdserverpb.KV/RangeStream";
-        let upstream = self.router.forward_stream(path, stream::iter([range])).await?;
+        let upstream = self.router.migration.forward_stream(path, stream::iter([range])).await?;
         let next = async |(mut upstream, kv): (ResponseStream<RangeStreamResponse>, Kv)| {
             let Some(mut message) = upstream.next().await.map_err(Error::from)? else {
                 return Ok(None);
@@ -61,6 +61,6 @@ impl Kv {
         creds: &PresentedCredentials,
         check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<(), Error> {
-        self.admission.check(creds, &self.reader.view(Freshness::Any).await?, check).await
+        self.calls.admission.check(creds, &self.reader.view(Freshness::Any).await?, check).await
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::grpc::status;
-use orrery_migration::RequestRouter;
+use orrery_member::RequestRouter;
 use orrery_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
@@ -90,6 +90,7 @@ impl SplitStream {
         requests.try_send(request).map_err(|_| Error::TooManyRequests)?;
         let stream = self
             .router
+            .migration
             .forward_stream(orrery_source_client::WATCH, ReceiverStream::new(rx))
             .await?;
         self.upstream = Some((requests, stream));
@@ -120,7 +121,7 @@ impl SplitStream {
         let Some((_, stream)) = &mut self.upstream else { return std::future::pending().await };
         let response = tokio::select! {
             response = stream.expect_next() => response?,
-            () = self.router.wait_no_prefix() => {
+            () = self.router.migration.wait_no_prefix() => {
                 return Err(Error::Rejected(Rejection::Connection(StandbyError::StageChanged)));
             }
         };

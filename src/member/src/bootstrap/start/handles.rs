@@ -3,7 +3,7 @@
 use futures::{FutureExt, future::BoxFuture};
 
 use crate::{
-    ExitReason, Node, Options,
+    ExitReason, Node, Options, RequestRouter,
     admin::{Admin, AdminRpcHandler},
     admin_rpc::AdminContext,
     admission::Admission,
@@ -15,7 +15,7 @@ use crate::{
     status::StatusHandle,
 };
 use orrery_concurrency::watch;
-use orrery_migration::{MigrationSender, Migrations, RequestRouter, RouterDeps};
+use orrery_migration::{MigrationRouter, MigrationSender, Migrations, RouterDeps};
 use orrery_raft::Raft;
 use orrery_requests::{
     audit::{AuditDeps, Auditor},
@@ -154,7 +154,7 @@ fn router(
     (leases, auth): (&Leases, &Authenticator),
 ) -> (RequestRouter, BoxFuture<'static, ()>) {
     let exposure = &options.admin.exposure;
-    let (router, router_task) = RequestRouter::new(RouterDeps {
+    let (migration, router_task) = MigrationRouter::new(RouterDeps {
         raft: raft.clone(),
         proposer: proposer.clone(),
         reader: reader.clone(),
@@ -164,6 +164,12 @@ fn router(
         verifies_clients: !exposure.clients_without_tls && !exposure.clients_unverified,
         timeout: options.request_timeout,
     });
+    let router = RequestRouter {
+        proposer: proposer.clone(),
+        leases: leases.clone(),
+        connections: state.migrations.clone(),
+        migration,
+    };
     (router, router_task.boxed())
 }
 
@@ -238,7 +244,7 @@ fn migration_deps(
         hub: node.watch.clone(),
         quota: node.quota.clone(),
         formats: node.formats.clone(),
-        router: node.router.clone(),
+        router: node.router.migration.clone(),
         members: state.members.clone(),
         connections: state.migrations.clone(),
     }

@@ -4,7 +4,6 @@
 use std::{
     fmt::Write,
     net::SocketAddr,
-    pin::{Pin, pin},
     time::{Duration, Instant},
 };
 
@@ -13,19 +12,14 @@ use tonic::{Request, Response};
 use tracing::{debug, warn};
 
 use crate::grpc::{
-    RpcResult,
-    credentials::remote,
-    kv::{Kv, large_response},
-    log_sampler::LogSampler,
-    status,
+    RpcResult, credentials::remote, kv::large_response, log_sampler::LogSampler, status,
 };
-use orrery_member::Permit;
 use orrery_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
     response_op,
 };
-use orrery_requests::{RedirectScope, observe};
+use orrery_requests::RedirectScope;
 use orrery_settings::Settings;
 use orrery_tables::mvcc::txn::is_read_only;
 
@@ -61,14 +55,11 @@ const UNCOUNTED: Stats = Stats {
 
 impl RequestLog {
     pub(crate) fn start(
-        (service, method): (&'static str, &'static str),
+        service: &'static str,
+        method: &'static str,
         remote: Option<SocketAddr>,
     ) -> Self {
         Self { start: Instant::now(), remote, service, method }
-    }
-
-    fn for_kv<T>(method: &'static str, request: &Request<T>) -> Self {
-        Self::start((KV, method), remote(request.extensions()))
     }
 
     /// Logs an RPC that has no request or response statistics.
@@ -149,128 +140,116 @@ fn is_slow(took: Duration, limit: Duration) -> bool {
     took > limit && !RedirectScope::is_redirected()
 }
 
-/// The KV service with request logging.
-#[derive(Clone)]
-pub(crate) struct LoggedKv {
-    pub(crate) kv: Kv,
-    pub(crate) settings: Settings,
+/// A request of the KV service, which is logged with its contents and the size of its response.
+pub(crate) trait KvRequest: Clone {
+    const METHOD: &'static str;
+    type Response;
+
+    fn log(&self, call: &RequestLog, resp: &RpcResult<Self::Response>, settings: &Settings);
 }
 
-impl LoggedKv {
-    pub(crate) async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
-        let call = RequestLog::for_kv("Range", &request);
-        let req = request.get_ref().clone();
-        logged(pin!(self.kv.range(request)), |resp| {
-            call.log_slow_read(
-                self.settings.warning_apply_duration,
-                "read-only range ",
-                || range_text(&req),
-                || describe(resp, range_summary),
-            );
-            call.log(self.settings.warning_unary_request_duration, || Stats {
-                request_count: 0,
-                request_size: size(&req),
-                response_count: resp.as_ref().map_or(0, |r| r.get_ref().count),
-                response_size: response_size(resp),
-                content: range_text(&req),
-            });
-        })
-        .await
+/// Starts timing `request`, and returns the function for [`observe`](orrery_requests::observe) that
+/// logs its outcome. The slowest calls are those that their clients cancel.
+pub(crate) fn start<'a, Q: KvRequest>(
+    request: &Request<Q>,
+    settings: &'a Settings,
+) -> impl FnOnce(Option<&RpcResult<Q::Response>>) + use<'a, Q> {
+    let call = RequestLog::start(KV, Q::METHOD, remote(request.extensions()));
+    let request = request.get_ref().clone();
+    move |resp| match resp {
+        Some(resp) => request.log(&call, resp, settings),
+        None => request.log(&call, &Err(status::cancelled()), settings),
     }
+}
 
-    pub(crate) async fn put(
-        &self,
-        permit: &Permit,
-        request: Request<PutRequest>,
-    ) -> RpcResult<PutResponse> {
-        let call = RequestLog::for_kv("Put", &request);
-        let req = request.get_ref().clone();
-        logged(pin!(self.kv.put(permit, request)), |resp| {
-            call.log(self.settings.warning_unary_request_duration, || Stats {
-                request_count: 1,
-                request_size: size(&req),
+impl KvRequest for RangeRequest {
+    const METHOD: &'static str = "Range";
+    type Response = RangeResponse;
+
+    fn log(&self, call: &RequestLog, resp: &RpcResult<RangeResponse>, settings: &Settings) {
+        call.log_slow_read(
+            settings.warning_apply_duration,
+            "read-only range ",
+            || range_text(self),
+            || describe(resp, range_summary),
+        );
+        call.log(settings.warning_unary_request_duration, || Stats {
+            request_count: 0,
+            request_size: size(self),
+            response_count: resp.as_ref().map_or(0, |r| r.get_ref().count),
+            response_size: response_size(resp),
+            content: range_text(self),
+        });
+    }
+}
+
+impl KvRequest for PutRequest {
+    const METHOD: &'static str = "Put";
+    type Response = PutResponse;
+
+    fn log(&self, call: &RequestLog, resp: &RpcResult<PutResponse>, settings: &Settings) {
+        call.log(settings.warning_unary_request_duration, || Stats {
+            request_count: 1,
+            request_size: size(self),
+            response_count: 0,
+            response_size: response_size(resp),
+            content: put_text(self),
+        });
+    }
+}
+
+impl KvRequest for DeleteRangeRequest {
+    const METHOD: &'static str = "DeleteRange";
+    type Response = DeleteRangeResponse;
+
+    fn log(&self, call: &RequestLog, resp: &RpcResult<DeleteRangeResponse>, settings: &Settings) {
+        call.log(settings.warning_unary_request_duration, || Stats {
+            request_count: 0,
+            request_size: size(self),
+            response_count: resp.as_ref().map_or(0, |r| r.get_ref().deleted),
+            response_size: response_size(resp),
+            content: delete_text(self),
+        });
+    }
+}
+
+impl KvRequest for TxnRequest {
+    const METHOD: &'static str = "Txn";
+    type Response = TxnResponse;
+
+    fn log(&self, call: &RequestLog, resp: &RpcResult<TxnResponse>, settings: &Settings) {
+        if is_read_only(self) {
+            call.log_slow_read(
+                settings.warning_apply_duration,
+                "read-only txn ",
+                || txn_text(self),
+                || describe(resp, txn_summary),
+            );
+        }
+        call.log(settings.warning_unary_request_duration, || {
+            let branch: &[RequestOp] = match resp {
+                Ok(resp) if resp.get_ref().succeeded => &self.success,
+                Ok(_) => &self.failure,
+                Err(_) => &[],
+            };
+            Stats {
+                request_count: branch.len() as i64,
+                request_size: branch.iter().map(size).sum(),
                 response_count: 0,
                 response_size: response_size(resp),
-                content: put_text(&req),
-            });
-        })
-        .await
-    }
-
-    pub(crate) async fn delete_range(
-        &self,
-        permit: &Permit,
-        request: Request<DeleteRangeRequest>,
-    ) -> RpcResult<DeleteRangeResponse> {
-        let call = RequestLog::for_kv("DeleteRange", &request);
-        let req = request.get_ref().clone();
-        logged(pin!(self.kv.delete_range(permit, request)), |resp| {
-            call.log(self.settings.warning_unary_request_duration, || Stats {
-                request_count: 0,
-                request_size: size(&req),
-                response_count: resp.as_ref().map_or(0, |r| r.get_ref().deleted),
-                response_size: response_size(resp),
-                content: delete_text(&req),
-            });
-        })
-        .await
-    }
-
-    pub(crate) async fn txn(
-        &self,
-        permit: &Permit,
-        request: Request<TxnRequest>,
-    ) -> RpcResult<TxnResponse> {
-        let call = RequestLog::for_kv("Txn", &request);
-        let req = request.get_ref().clone();
-        logged(pin!(self.kv.txn(permit, request)), |resp| {
-            if is_read_only(&req) {
-                call.log_slow_read(
-                    self.settings.warning_apply_duration,
-                    "read-only txn ",
-                    || txn_text(&req),
-                    || describe(resp, txn_summary),
-                );
+                content: txn_text(self),
             }
-            call.log(self.settings.warning_unary_request_duration, || {
-                let branch = resp.as_ref().ok().map(|resp| match resp.get_ref().succeeded {
-                    true => &req.success,
-                    false => &req.failure,
-                });
-                Stats {
-                    request_count: branch.map_or(0, |branch| branch.len() as i64),
-                    request_size: branch.into_iter().flatten().map(size).sum(),
-                    response_count: 0,
-                    response_size: response_size(resp),
-                    content: txn_text(&req),
-                }
-            });
-        })
-        .await
-    }
-
-    pub(crate) async fn compact(
-        &self,
-        permit: &Permit,
-        request: Request<CompactionRequest>,
-    ) -> RpcResult<CompactionResponse> {
-        let call = RequestLog::for_kv("Compact", &request);
-        logged(pin!(self.kv.compact(permit, request)), |_| {
-            call.end(self.settings.warning_unary_request_duration);
-        })
-        .await
+        });
     }
 }
 
-/// Awaits `call` and logs its outcome. The slowest calls are those that their clients cancel.
-fn logged<T>(
-    call: Pin<&mut impl Future<Output = RpcResult<T>>>,
-    log: impl FnOnce(&RpcResult<T>),
-) -> impl Future<Output = RpcResult<T>> {
-    observe(call, |resp| match resp {
-        Some(resp) => log(resp),
-        None => log(&Err(status::cancelled())),
-    })
+impl KvRequest for CompactionRequest {
+    const METHOD: &'static str = "Compact";
+    type Response = CompactionResponse;
+
+    fn log(&self, call: &RequestLog, _: &RpcResult<CompactionResponse>, settings: &Settings) {
+        call.log(settings.warning_unary_request_duration, || UNCOUNTED);
+    }
 }
 
 fn size(message: &impl Message) -> i64 {
