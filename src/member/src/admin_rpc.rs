@@ -83,7 +83,7 @@ impl AdminContext {
     }
 
     pub(super) fn is_connected(&self, id: MemberId) -> bool {
-        id == self.raft.id() || self.raft.connected_for(id, Duration::ZERO)
+        id == self.raft.id() || self.raft.links().connected_for(id, Duration::ZERO)
     }
 
     /// Returns the status of each member that responds.

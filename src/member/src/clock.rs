@@ -56,8 +56,10 @@ impl ClusterClock {
             let steps = reading.clock.unwrap_or_default().steps;
             if confirmed.is_none_or(|(at, prev)| prev != steps || at.elapsed() >= COMPARE_INTERVAL)
             {
-                let votes =
-                    join_all(raft.voters().into_iter().map(|id| self.clock_agrees(id))).await;
+                let votes = join_all(
+                    raft.membership().voters().into_iter().map(|id| self.clock_agrees(id)),
+                )
+                .await;
                 let is_majority =
                     |vote| votes.iter().filter(|v| **v == Some(vote)).count() * 2 > votes.len();
                 // Without a majority either way, a confirmation stands until the clock steps.

@@ -58,7 +58,8 @@ impl LogRetention {
         let interval = check_interval(log_bytes_max(self.log_dir.as_ref()));
         while !raft.is_stopped() {
             raft.ticks().sleep(interval).await;
-            let is_needed = raft.is_log_needed(settings.snapshot_catchup_entries, &mut lagging);
+            let is_needed =
+                raft.retention().is_log_needed(settings.snapshot_catchup_entries, &mut lagging);
             let entries = raft.applied().index().saturating_sub(flushed);
             let due = should_flush(entries, self.log.bytes_after(flushed), settings.snapshot_count);
             let excess =
@@ -72,11 +73,11 @@ impl LogRetention {
                     let _ = off_thread(move || storage.flush()).await;
                 } else {
                     purgeable = flushed;
-                    raft.flush_and_purge().await;
+                    raft.retention().flush_and_purge().await;
                 }
             }
             if let Some(upto) = excess {
-                raft.purge(upto).await;
+                raft.retention().purge(upto).await;
             }
         }
     }

@@ -166,7 +166,9 @@ impl Membership {
         }
         let respell = |url: &String| match owner(&members, Some(id), url) {
             None => Ok(url.clone()),
-            Some(owner) if self.raft.discovered_url(owner).is_some() => Ok(provisional(url)),
+            Some(owner) if self.raft.links().discovered_url(owner).is_some() => {
+                Ok(provisional(url))
+            }
             Some(_) => Err(rejected(membership::Rejection::PeerUrlExists)),
         };
         let urls = to.iter().map(respell).collect::<Result<Vec<String>, Error>>()?;
@@ -221,8 +223,11 @@ impl Membership {
     /// Waits until the Raft configuration matches the list. After a promotion or removal returns,
     /// the caller may rely on the new quorum and stop another member.
     async fn wait_for_voter(&self, id: MemberId, votes: bool) -> Result<(), Error> {
-        let result =
-            tokio::time::timeout(self.timeout(), self.raft.wait_voter_status(id, votes)).await;
+        let result = tokio::time::timeout(
+            self.timeout(),
+            self.raft.membership().wait_voter_status(id, votes),
+        )
+        .await;
         result.map_err(|_| Error::Timeout)?.ok_or(Error::Stopped)
     }
 
@@ -238,10 +243,14 @@ impl Membership {
         if to == self.identity.member {
             return Ok(());
         }
-        if !self.raft.voters().contains(&to) || self.raft.is_witness(to) {
+        if !self.raft.membership().voters().contains(&to) || self.raft.membership().is_witness(to) {
             return Err(Error::BadTransferee);
         }
-        self.raft.transfer_leader(to, self.timeout()).await.map_err(|_| Error::TransferTimeout)
+        self.raft
+            .transfers()
+            .transfer_leader(to, self.timeout())
+            .await
+            .map_err(|_| Error::TransferTimeout)
     }
 
     pub(crate) fn timeout(&self) -> Duration {
@@ -303,7 +312,7 @@ impl Membership {
     }
 
     fn is_connected_for(&self, id: MemberId, duration: Duration) -> bool {
-        id == self.identity.member || self.raft.connected_for(id, duration)
+        id == self.identity.member || self.raft.links().connected_for(id, duration)
     }
 }
 

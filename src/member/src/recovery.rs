@@ -194,7 +194,8 @@ impl QuorumRecovery {
     async fn logs(&self, members: &Members) -> Result<BTreeMap<MemberId, MemberLog>, Error> {
         let local = self.raft.id();
         let listed = members.rows.iter().map(|row| MemberId(row.member.id));
-        let mut others: BTreeSet<MemberId> = listed.chain(self.raft.voters()).collect();
+        let mut others: BTreeSet<MemberId> =
+            listed.chain(self.raft.membership().voters()).collect();
         others.remove(&local);
         let requests = others.into_iter().map(async |id| Some((id, self.fetch_log(id).await?)));
         let mut logs: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect();
@@ -220,7 +221,7 @@ impl QuorumRecovery {
             return Err(RecoveryError::HasLeader(name(members, leader)));
         }
         let reachable: BTreeSet<MemberId> = logs.keys().copied().collect();
-        if self.raft.is_quorum(&reachable) {
+        if self.raft.membership().is_quorum(&reachable) {
             let names: Vec<String> = reachable.iter().map(|id| name(members, *id)).collect();
             return Err(RecoveryError::HasQuorum(names.join(", ")));
         }

@@ -303,7 +303,7 @@ impl Regions {
         let Membership { raft, leader, reader, .. } = &self.membership;
         let members = reader.view(Freshness::Any).await?.members()?;
         let is_reachable =
-            |id: &MemberId| *id == raft.id() || raft.connected_for(*id, Duration::ZERO);
+            |id: &MemberId| *id == raft.id() || raft.links().connected_for(*id, Duration::ZERO);
         let ids = members.rows.iter().map(|row| MemberId(row.member.id));
         let candidates = ids.filter(|id| members.is_data_voter(*id));
         let mut ids: Vec<MemberId> = candidates.filter(is_reachable).collect();

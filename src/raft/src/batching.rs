@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use self::pacer::Pacer;
-use super::{ProposeError, Raft};
+use super::{Proposals, ProposeError, Raft};
 use orrery_proto::read_mode::ReadMode;
 use orrery_types::TraceContext;
 
@@ -56,22 +56,22 @@ struct InFlight {
     count: usize,
 }
 
-impl Raft {
-    /// Like [`Raft::submit`], but may hold the commands for a few milliseconds, and append them
+impl Proposals<'_> {
+    /// Like [`Proposals::submit`], but may hold the commands for a few milliseconds, and append them
     /// together with those of later calls. Later calls of this method follow them in the log.
     pub async fn submit_batched(
-        &self,
+        self,
         term: u64,
         commands: Vec<Bytes>,
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Future<Output = Outcomes> + Send + use<> {
         let (count, now) = (commands.len(), Instant::now());
-        let mut held = self.0.batcher.held.lock().await;
+        let mut held = self.raft.0.batcher.held.lock().await;
         let due = {
             let (held_count, held_bytes) =
                 held.as_ref().map_or((0, 0), |batch| (batch.commands.len(), batch.bytes));
-            let unapplied = self.committed_index().saturating_sub(self.0.applied.index());
-            let mut pacer = self.0.batcher.pacer();
+            let unapplied = self.raft.committed_index().saturating_sub(self.raft.0.applied.index());
+            let mut pacer = self.raft.0.batcher.pacer();
             pacer.record_unapplied(usize::try_from(unapplied).unwrap_or(usize::MAX));
             pacer.record_arrival(count, now);
             pacer.hold_until(held_count + count, held_bytes + total_bytes(&commands), now)
@@ -80,7 +80,8 @@ impl Raft {
         if let Some(due) = due.filter(|_| held.is_none()) {
             let (timer, cancelled) = oneshot::channel();
             *held = Some(HeldBatch::new(term, timer));
-            tokio::spawn(self.clone().submit_held(due, cancelled));
+            let raft = self.raft.clone();
+            tokio::spawn(async move { raft.proposals().submit_held(due, cancelled).await });
         }
         // Commands of different terms need no order: openraft rejects those of the earlier term
         // once it has accepted any of the later.
@@ -98,7 +99,7 @@ impl Raft {
     /// Submits the held batch when it is due or its timer is cancelled, and reports its outcomes.
     async fn submit_held(self, due: Instant, cancelled: oneshot::Receiver<()>) {
         let _ = timeout_at(due, cancelled).await;
-        let mut held = self.0.batcher.held.lock().await;
+        let mut held = self.raft.0.batcher.held.lock().await;
         let Some(HeldBatch { term, commands, traces, callers, .. }) = held.take() else { return };
         if is_repeated() {
             drop(self.submit(term, commands.clone(), Vec::new()).await);
@@ -110,21 +111,21 @@ impl Raft {
 
     /// Submits one batch, and tells the pacer how long it took.
     async fn submit_measured(
-        &self,
+        self,
         term: u64,
         commands: Vec<Bytes>,
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Future<Output = Outcomes> + Send + use<> {
         let (count, start) = (commands.len(), Instant::now());
         let bytes = total_bytes(&commands);
-        let is_sample = self.0.batcher.pacer().record_submission(count, bytes, start);
-        let in_flight = InFlight { raft: self.clone(), count };
+        let is_sample = self.raft.0.batcher.pacer().record_submission(count, bytes, start);
+        let in_flight = InFlight { raft: self.raft.clone(), count };
         let outcomes = self.submit(term, commands, traces).await;
         async move {
             let outcomes = outcomes.await;
             if is_sample && outcomes.iter().all(Result::is_ok) {
                 let (raft, latency) = (&in_flight.raft, start.elapsed());
-                let waiting = raft.waiting_time();
+                let waiting = raft.proposals().waiting_time();
                 raft.0.batcher.pacer().record_latency(latency, waiting);
             }
             outcomes
@@ -134,12 +135,13 @@ impl Raft {
     /// Returns how long a batch waits for the disk and for the round trip to a quorum. `None`
     /// rules out holding: that time is unknown, commit wait adds to it, or an append has no
     /// messages to save.
-    fn waiting_time(&self) -> Option<Duration> {
-        if *self.0.reads.mode.borrow() == ReadMode::CommitWait {
+    fn waiting_time(self) -> Option<Duration> {
+        if *self.raft.0.reads.mode.borrow() == ReadMode::CommitWait {
             return None;
         }
-        let round_trip = self.nearest_quorum(|id| self.0.peers.network_round_trip(id))?;
-        Some(round_trip + self.0.append_time.get())
+        let round_trip =
+            self.raft.links().nearest_quorum(|id| self.raft.0.peers.network_round_trip(id))?;
+        Some(round_trip + self.raft.0.append_time.get())
     }
 }
 

@@ -76,7 +76,7 @@ impl RaftService {
         };
         let reply = result.map_err(failed)?;
         if !reply.vote_granted {
-            self.raft.record_rejected_vote(request.last);
+            self.raft.elections().record_rejected_vote(request.last);
         } else if !request.pre_vote {
             drop(raft);
             self.raft.0.reads.outlast_promise().await;
@@ -94,8 +94,8 @@ impl RaftService {
         request: message::AppendRequest,
     ) -> Result<AppendReply, RemoteError> {
         self.raft.history().check_append(&request)?;
-        self.raft.record_contact(request.vote);
-        self.raft.record_heartbeat(request.vote.term, MemberId(request.vote.node));
+        self.raft.elections().record_contact(request.vote);
+        self.raft.transfers().record_heartbeat(request.vote.term, MemberId(request.vote.node));
         let leader = request.vote;
         let request = append_to_open(request)?;
         let result = self.raft.acquire().await.append_entries(request).await;
@@ -117,7 +117,7 @@ impl RaftService {
         let history = self.raft.history().clone();
         let requests = requests
             .take_while(move |request| std::future::ready(history.check_append(request).is_ok()))
-            .inspect(move |request| raft.record_contact(request.vote))
+            .inspect(move |request| raft.elections().record_contact(request.vote))
             .map(append_to_open)
             .take_while(|request| std::future::ready(request.is_ok()))
             .filter_map(|request| std::future::ready(request.ok()));
@@ -149,7 +149,7 @@ impl RaftService {
         &self,
         request: message::TransferRequest,
     ) -> Result<TransferReply, RemoteError> {
-        self.raft.record_transferred_term(request.from.term);
+        self.raft.transfers().record_transferred_term(request.from.term);
         self.raft.0.reads.release(request.from);
         let last = request.last.map(log_id_to_open);
         let req = TransferLeaderRequest::new(vote_to_open(request.from), request.to.0, last);
@@ -164,11 +164,11 @@ impl RaftService {
         &self,
         request: message::LeaderLostRequest,
     ) -> message::LeaderLostReply {
-        self.raft.confirm_leader_lost(request).await
+        self.raft.elections().confirm_leader_lost(request).await
     }
 
     pub(crate) async fn confirm(&self, request: message::ConfirmRequest) -> message::ConfirmReply {
-        self.raft.confirm(request).await
+        self.raft.reads().confirm(request).await
     }
 
     /// Receives a snapshot alongside the current state, then installs it.

@@ -1,10 +1,19 @@
 //! Samples of Raft's progress, for the health monitor. Taking one waits neither for the disk nor
 //! for openraft's core task, which blocks while it saves a vote.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use super::{Leadership, Raft, type_config::openraft_index};
-use orrery_types::MemberId;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::{
+    Leadership, PROMOTE_LAG_MAX, Raft, matched,
+    type_config::{log_id_from_open, openraft_index},
+};
+use orrery_raft_log::LogReader;
+use orrery_types::{LogId, MemberId};
 
 /// The state of this member's Raft node at one time.
 #[derive(Clone, Debug, Default)]
@@ -37,11 +46,26 @@ pub struct LinkProgress {
     pub round_trip: Duration,
 }
 
+/// The leader's view of a follower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Follower {
+    pub connected: bool,
+    /// Number of entries by which its match index trails the leader's log.
+    pub lag: u64,
+}
+
+impl Follower {
+    /// Returns whether the follower could take over leadership now.
+    pub fn is_ready(self) -> bool {
+        self.connected && self.lag <= PROMOTE_LAG_MAX
+    }
+}
+
 impl Raft {
     /// Samples the local progress.
     pub fn progress(&self) -> Progress {
         let leadership = *self.0.leadership.borrow();
-        let voters = self.voters();
+        let voters = self.membership().voters();
         let announced = self.with_metrics(|m| m.cluster_committed.as_ref().map(openraft_index));
         let local = self.committed_index();
         let applied = self.0.applied.index();
@@ -64,17 +88,6 @@ impl Raft {
         }
     }
 
-    /// Samples the control connection to a peer.
-    pub fn link_progress(&self, id: MemberId) -> LinkProgress {
-        let peers = &self.0.peers;
-        let round_trip = peers.round_trip(id).or_else(|| peers.lowest_round_trip(id));
-        LinkProgress {
-            is_connected: peers.connected(id).is_some(),
-            replies: peers.replies(id),
-            round_trip: round_trip.unwrap_or_default(),
-        }
-    }
-
     /// Returns the bytes of log entries that wait for an earlier write to complete.
     pub fn queued_log_bytes(&self) -> usize {
         self.0.log.queued_bytes()
@@ -83,5 +96,29 @@ impl Raft {
     /// Returns the term of the latest vote, even while that vote waits for the disk.
     pub fn latest_term(&self) -> u64 {
         self.0.log.state().vote.map_or(0, |vote| vote.term)
+    }
+
+    /// Returns the state of all other members, or `None` if this member is not the leader.
+    pub fn followers(&self) -> Option<BTreeMap<MemberId, Follower>> {
+        let (last, matched) =
+            self.with_metrics(|metrics| (metrics.last_log_index, matched(metrics)));
+        let last = last.unwrap_or(0);
+        let others = matched?.into_iter().filter(|(id, _)| *id != self.0.id);
+        let follower = |(id, matched): (MemberId, Option<u64>)| {
+            let connected = self.0.peers.connected(id).is_some();
+            (id, Follower { connected, lag: last.saturating_sub(matched.unwrap_or(0)) })
+        };
+        Some(others.map(follower).collect())
+    }
+
+    /// Returns the ID of the last entry in the local log.
+    pub fn last_entry(&self) -> Option<LogId> {
+        let metrics = self.0.supervisor.current().raft.data_metrics();
+        metrics.borrow_watched().last_log.as_ref().map(log_id_from_open)
+    }
+
+    /// Returns a read handle to the log.
+    pub fn log(&self) -> LogReader {
+        self.0.log.clone()
     }
 }

@@ -11,7 +11,7 @@ use openraft::{
 use prost::Message;
 
 use super::{
-    Raft, WallClock,
+    Raft,
     supervisor::RaftInstance,
     type_config::{EncodedCommand, TypeConfig},
 };
@@ -31,16 +31,29 @@ pub enum ProposeError {
     Restarted,
 }
 
+/// Appends commands to the log.
+#[derive(Clone, Copy)]
+pub struct Proposals<'a> {
+    pub(crate) raft: &'a Raft,
+}
+
 impl Raft {
+    /// Returns the handle through which commands are proposed.
+    pub fn proposals(&self) -> Proposals<'_> {
+        Proposals { raft: self }
+    }
+}
+
+impl Proposals<'_> {
     /// Proposes encoded commands and returns their outcomes in order. On return, committed commands
     /// have been applied locally. `traces` lists the traced commands by ascending position.
     pub async fn propose(
-        &self,
+        self,
         commands: Vec<Bytes>,
         traces: Vec<(usize, TraceContext)>,
     ) -> Vec<Result<(), ProposeError>> {
         let count = commands.len();
-        let raft = self.acquire().await;
+        let raft = self.raft.acquire().await;
         let proposed =
             raft.client_write_many(self.batch(commands, traces), WriteOption::default()).await;
         // The commands are appended or rejected before the instance can be replaced.
@@ -57,11 +70,11 @@ impl Raft {
 
     /// Proposes a command if this member is the leader in `term`. Returns the log index as soon as
     /// the entry is committed, which may be long before it is applied.
-    pub async fn commit(&self, term: u64, command: Bytes) -> Result<u64, ProposeError> {
+    pub async fn commit(self, term: u64, command: Bytes) -> Result<u64, ProposeError> {
         let (responder, committed, result) = ProgressResponder::new();
-        let raft = self.acquire().await;
+        let raft = self.raft.acquire().await;
         let write = raft.write(EncodedCommand::new(self.with_timestamp(&command)));
-        let write = write.with_leader(LeaderId::new(term, self.0.id.0)).responder(responder);
+        let write = write.with_leader(LeaderId::new(term, self.raft.0.id.0)).responder(responder);
         write.await.map_err(|_| ProposeError::NotLeader)?;
         let instance = raft.release();
         match committed.await {
@@ -72,17 +85,17 @@ impl Raft {
         }
     }
 
-    /// Like [`Raft::propose`], but appends nothing unless this member is the leader in `term`.
+    /// Like [`Proposals::propose`], but appends nothing unless this member is the leader in `term`.
     /// Returns once openraft has queued the commands, so later submissions follow them in the log.
     /// The returned future resolves to their outcomes.
     pub async fn submit(
-        &self,
+        self,
         term: u64,
         commands: Vec<Bytes>,
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Future<Output = Vec<Result<(), ProposeError>>> + Send + use<> {
-        let leader = LeaderId::new(term, self.0.id.0);
-        let raft = self.acquire().await;
+        let leader = LeaderId::new(term, self.raft.0.id.0);
+        let raft = self.raft.acquire().await;
         let mut results = Vec::with_capacity(commands.len());
         let writes = self.batch(commands, traces).map(|command| {
             let (responder, result) = ProgressResponder::complete_only();
@@ -104,13 +117,8 @@ impl Raft {
         }
     }
 
-    /// Returns the clock with which this member timestamps commands as leader.
-    pub fn clock(&self) -> &WallClock {
-        &self.0.clock
-    }
-
     fn batch(
-        &self,
+        self,
         mut commands: Vec<Bytes>,
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Iterator<Item = EncodedCommand> + use<> {
@@ -121,8 +129,8 @@ impl Raft {
     }
 
     /// Appends the leader's timestamp. Concatenated protobuf messages merge when decoded.
-    fn with_timestamp(&self, command: &[u8]) -> Bytes {
-        let stamp = CommandHeader { stamp: Some(self.0.clock.now()), connection_set: None };
+    fn with_timestamp(self, command: &[u8]) -> Bytes {
+        let stamp = CommandHeader { stamp: Some(self.raft.0.clock.now()), connection_set: None };
         let mut buf = Vec::with_capacity(command.len() + stamp.encoded_len());
         buf.extend_from_slice(command);
         stamp.encode_raw(&mut buf);

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
-use super::{Follower, Raft, snapshot::outgoing::RESUME_WINDOW};
-use orrery_raft_log::LogReader;
+use super::{Follower, Raft, matched, snapshot::outgoing::RESUME_WINDOW};
 use orrery_types::{LogId, MemberId};
 
 /// State of the lagging followers as of the last poll.
@@ -45,20 +45,28 @@ impl LagTracker {
     }
 }
 
-impl Raft {
-    /// Returns a read handle to the log.
-    pub fn log(&self) -> LogReader {
-        self.0.log.clone()
-    }
+/// Decides how much of the log is kept, and purges the rest.
+#[derive(Clone, Copy)]
+pub struct Retention<'a> {
+    raft: &'a Raft,
+}
 
+impl Raft {
+    /// Returns the handle to the purging of the log.
+    pub fn retention(&self) -> Retention<'_> {
+        Retention { raft: self }
+    }
+}
+
+impl Retention<'_> {
     /// Prevents entries after `entry` from being purged, unless a snapshot replaces the log.
-    pub fn retain_log_after(&self, entry: Option<LogId>) {
-        self.0.retention.store(entry.map(Arc::new));
+    pub fn retain_log_after(self, entry: Option<LogId>) {
+        self.raft.0.retention.store(entry.map(Arc::new));
     }
 
     /// Returns whether a snapshot is being sent. Its receiver will need the entries that follow.
-    pub fn is_sending_snapshot(&self) -> bool {
-        self.0.snapshots.is_sending()
+    pub fn is_sending_snapshot(self) -> bool {
+        self.raft.0.snapshots.is_sending()
     }
 
     /// Returns whether a follower that lags by more than `entries` still needs the log. This covers
@@ -67,26 +75,41 @@ impl Raft {
     /// carries state between calls.
     ///
     /// Other disconnected followers get a snapshot when they return.
-    pub fn is_log_needed(&self, entries: u64, lagging: &mut LagTracker) -> bool {
-        let last_index = self.with_metrics(|metrics| metrics.last_log_index.unwrap_or(0));
-        let mut behind = self.followers().unwrap_or_default();
+    pub fn is_log_needed(self, entries: u64, lagging: &mut LagTracker) -> bool {
+        let last_index = self.raft.with_metrics(|metrics| metrics.last_log_index.unwrap_or(0));
+        let mut behind = self.raft.followers().unwrap_or_default();
         behind.retain(|_, follower| follower.lag > entries);
         lagging.need_log(&behind, last_index)
-            || behind.keys().any(|id| self.is_witness(*id))
+            || behind.keys().any(|id| self.raft.membership().is_witness(*id))
             || self.is_sending_snapshot()
-            || self.0.snapshots.has_interrupted()
+            || self.raft.0.snapshots.has_interrupted()
     }
 
     /// Purges the log up to `upto`, but not beyond the last flush, regardless of lagging followers.
-    pub async fn purge(&self, upto: u64) {
+    pub async fn purge(self, upto: u64) {
         // Fails only if Raft has stopped, which is reported elsewhere.
-        let _ = self.acquire().await.trigger().purge_log(upto).await;
+        let _ = self.raft.acquire().await.trigger().purge_log(upto).await;
     }
 
     /// Flushes the state and purges the log up to the applied index, minus the catch-up entries.
-    pub async fn flush_and_purge(&self) {
+    pub async fn flush_and_purge(self) {
         // Fails only if Raft has stopped, which is reported elsewhere.
-        let _ = self.acquire().await.trigger().snapshot().await;
+        let _ = self.raft.acquire().await.trigger().snapshot().await;
+    }
+
+    /// Returns the index of the last purged entry.
+    pub fn purged(self) -> Option<u64> {
+        let metrics = self.raft.0.supervisor.current().raft.data_metrics();
+        metrics.borrow_watched().purged.as_ref().map(super::openraft_index)
+    }
+
+    /// Returns the highest committed index that all of `ids` have replicated, or `None` if this
+    /// member is not the leader.
+    pub fn replicated_index(self, ids: impl IntoIterator<Item = MemberId>) -> Option<u64> {
+        let matched = self.raft.with_metrics(matched)?;
+        let others = ids.into_iter().filter(|id| *id != self.raft.0.id);
+        let indexes = others.map(|id| matched.get(&id).copied().flatten().unwrap_or(0));
+        Some(indexes.fold(self.raft.committed_index(), u64::min))
     }
 }
 

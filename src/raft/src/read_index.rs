@@ -39,13 +39,13 @@
 //! 5. The index covers every write that earlier leaders acknowledged. Until a new leader has
 //!    committed an entry of its own, it uses its last log index instead of its commit index.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use openraft::{RaftState, ServerState};
 
 use super::{
-    Raft,
+    LocalReads, Raft,
     message::{ConfirmReply, ConfirmRequest, Reply, Request},
     type_config::{TypeConfig, vote_from_open},
 };
@@ -78,16 +78,30 @@ struct LeaderClaim {
     voters: Vec<BTreeSet<u64>>,
 }
 
+/// Establishes that a read is linearizable, in each read mode.
+#[derive(Clone, Copy)]
+pub struct Reads<'a> {
+    pub(crate) raft: &'a Raft,
+    pub(crate) local: &'a Arc<LocalReads>,
+}
+
 impl Raft {
+    /// Returns the handle to the read index and the read modes.
+    pub fn reads(&self) -> Reads<'_> {
+        Reads { raft: self, local: &self.0.reads }
+    }
+}
+
+impl Reads<'_> {
     /// Returns an index that covers every write acknowledged before this call and before
     /// `requester` sampled its vote.
     ///
     /// # Errors
     /// Fails if this member is not the leader, a quorum does not confirm its leadership, or Raft
     /// has stopped.
-    pub async fn read_index(&self, requester: Option<VoteReport>) -> Result<u64, ReadError> {
-        let id = self.id();
-        let claim = self.acquire().await.with_raft_state(move |state| claim(id, state)).await;
+    pub async fn read_index(self, requester: Option<VoteReport>) -> Result<u64, ReadError> {
+        let id = self.raft.id();
+        let claim = self.raft.acquire().await.with_raft_state(move |state| claim(id, state)).await;
         let claim = claim.map_err(|_| ReadError::Stopped)?.ok_or(ReadError::NotLeader)?;
         fail::fail_point!("read-unconfirmed", |_| Ok(claim.index));
         let mut confirmed = BTreeSet::from([id.0]);
@@ -95,7 +109,7 @@ impl Raft {
             requester.filter(|report| report.confirms(claim.vote)).map(|report| report.voter.0),
         );
         if !is_quorum(&claim.voters, &confirmed) {
-            confirmed.extend(self.0.reads.promised(claim.vote, &claim.voters));
+            confirmed.extend(self.local.promised(claim.vote, &claim.voters));
             METRICS.reads.local_indexes.inc_by(is_quorum(&claim.voters, &confirmed).into());
         }
         let others = claim.voters.iter().flatten().copied().collect::<BTreeSet<_>>();
@@ -111,24 +125,28 @@ impl Raft {
         Ok(claim.index)
     }
 
-    async fn request_confirm(&self, voter: MemberId, vote: Vote) -> Option<MemberId> {
+    async fn request_confirm(self, voter: MemberId, vote: Vote) -> Option<MemberId> {
         let request = Request::Confirm(ConfirmRequest { vote });
-        let resp = self.0.peers.request(voter, request, self.timing().election).await;
+        let resp = self.raft.0.peers.request(voter, request, self.raft.timing().election).await;
         matches!(resp, Ok(Reply::Confirm(ConfirmReply { confirmed: true }))).then_some(voter)
     }
 
     /// Handles a leader's request to confirm that this member still holds its vote.
-    pub(crate) async fn confirm(&self, request: ConfirmRequest) -> ConfirmReply {
+    pub(crate) async fn confirm(self, request: ConfirmRequest) -> ConfirmReply {
         let report = self.current_vote().await;
         ConfirmReply { confirmed: report.is_some_and(|report| report.confirms(request.vote)) }
     }
 
     /// Returns this member's current vote, or `None` if Raft has stopped.
-    pub async fn current_vote(&self) -> Option<VoteReport> {
+    pub async fn current_vote(self) -> Option<VoteReport> {
         // The metrics could predate a vote granted to another member (invariant 4).
-        let vote =
-            self.acquire().await.with_raft_state(|state| vote_from_open(state.vote_ref())).await;
-        vote.ok().map(|Vote { term, node, .. }| VoteReport { voter: self.id(), term, node })
+        let vote = self
+            .raft
+            .acquire()
+            .await
+            .with_raft_state(|state| vote_from_open(state.vote_ref()))
+            .await;
+        vote.ok().map(|Vote { term, node, .. }| VoteReport { voter: self.raft.id(), term, node })
     }
 }
 

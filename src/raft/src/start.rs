@@ -15,7 +15,7 @@ use super::{
     ApplyListener, HistoryCheck, Inner, LocalReads, Raft, Timing,
     applied::ApplyProgress,
     apply::{Applier, GapPolicy, position_to_open},
-    election::{campaign::Candidacy, failure_detector::FailureDetector},
+    election::{self, ElectionTracker},
     incoming::RaftService,
     leadership::{self, LeaderContact},
     log_store::LogStore,
@@ -185,11 +185,11 @@ impl Raft {
             peers: deps.peers.clone(),
             snapshots,
             snapshot_tasks: TaskTracker::new(),
-            candidacy: Candidacy::new(may_campaign),
+            elections: ElectionTracker::new(may_campaign),
+            transfers: Default::default(),
+            witnesses: Default::default(),
             history,
             contact: contact.clone(),
-            detector: FailureDetector::default(),
-            suspicions: Default::default(),
             log: reader,
             reads: deps.reads,
             clock: super::WallClock::new(),
@@ -207,9 +207,7 @@ impl Raft {
     pub fn run(&self, first: FirstElection) {
         self.0.supervisor.current().start(&self.0.peers, &self.0.election, first.seed);
         tokio::spawn(first.run(self.clone()));
-        tokio::spawn(self.clone().run_fast_election());
-        tokio::spawn(self.clone().run_reelection());
-        tokio::spawn(self.clone().run_liveness());
+        election::spawn_tasks(self);
     }
 }
 
@@ -250,7 +248,7 @@ impl FirstElection {
     }
 
     async fn run(self, raft: Raft) {
-        if self.only_if_alone && raft.participants().borrow().len() > 1 {
+        if self.only_if_alone && raft.membership().participants().borrow().len() > 1 {
             return;
         }
         // Any leader cancels the election, even if it is gone when the delay ends. A member that
@@ -259,7 +257,10 @@ impl FirstElection {
         if tokio::time::timeout(self.delay, leader.wait_for(Option::is_some)).await.is_ok() {
             return;
         }
-        if self.contact.last().is_none() && raft.is_voter() && raft.may_campaign() {
+        if self.contact.last().is_none()
+            && raft.membership().is_voter()
+            && raft.elections().may_campaign()
+        {
             // Fails only if Raft has stopped, which is reported elsewhere.
             let _ = raft.acquire().await.trigger().elect(true).await;
         }

@@ -11,13 +11,8 @@ use std::sync::{
 };
 
 use arc_swap::ArcSwap;
-use openraft::raft::{TransferLeaderRequest, VoteRequest};
 
-use super::{
-    Raft,
-    type_config::{log_id_to_open, vote_to_open},
-};
-use orrery_types::{LogId, Revision, Vote};
+use orrery_types::Revision;
 
 /// Number of terms retained. Only a view that stays open across this many elections needs more.
 const TERMS_MAX: usize = 64;
@@ -63,34 +58,6 @@ impl TermIndex {
         let recent = starts.iter().skip(starts.len().saturating_sub(TERMS_MAX - 1));
         let earlier = recent.copied().filter(|(start, _)| *start < revision);
         self.starts.store(Arc::new(earlier.chain([(revision, term)]).collect()));
-    }
-}
-
-/// The candidate of the vote with which [`Raft::raise_term`] starts. That vote is greater than any
-/// real one in its term, which may be the current term.
-pub(crate) const NO_CANDIDATE: u64 = u64::MAX;
-
-impl Raft {
-    /// Gets this member re-elected in `term` if it is the leader in a lower term.
-    ///
-    /// The member grants a vote for a nonexistent candidate in `term - 1`, then campaigns as if
-    /// after a leadership transfer. Raising one's own vote is always safe, and the other voters
-    /// skip the leader lease, so writes pause for only one voting round. Does not wait for the
-    /// election.
-    pub async fn raise_term(&self, term: u64) {
-        if !self.is_leader() || self.with_metrics(|metrics| metrics.current_term) >= term {
-            return;
-        }
-        let vote = vote_to_open(Vote { term: term - 1, node: NO_CANDIDATE, committed: false });
-        let last_log_id = Some(log_id_to_open(LogId { term: u64::MAX, node: 0, index: 0 }));
-        let raft = self.acquire().await;
-        let leadership_transfer_from = raft.with_raft_state(|state| *state.vote_ref()).await.ok();
-        let request = VoteRequest { vote, last_log_id, leadership_transfer_from };
-        // Fails only if Raft has stopped, which is reported elsewhere.
-        if raft.vote(request).await.is_ok_and(|reply| reply.vote_granted) {
-            let transfer = TransferLeaderRequest::new(vote, self.id().0, None);
-            let _ = raft.handle_transfer_leader(transfer).await;
-        }
     }
 }
 

@@ -217,15 +217,15 @@ impl HealthMonitor {
     fn sample(&self, oldest_proposal: Option<u64>) -> Sample {
         let raft = &self.0.raft;
         let progress = raft.progress();
-        let participants = raft.participants().borrow();
+        let participants = raft.membership().participants().borrow();
         // A new member follows a leader before it has the membership.
         let peers = participants.iter().copied().chain(progress.leadership.leader);
         let peers = peers.filter(|id| *id != raft.id());
         Sample {
-            links: peers.clone().map(|id| (id, raft.link_progress(id))).collect(),
-            witnesses: peers.filter(|id| raft.is_witness(*id)).collect(),
+            links: peers.clone().map(|id| (id, raft.links().link_progress(id))).collect(),
+            witnesses: peers.filter(|id| raft.membership().is_witness(*id)).collect(),
             timing: raft.timing(),
-            may_lead: raft.may_campaign(),
+            may_lead: raft.elections().may_campaign(),
             has_caught_up: self.has_caught_up(),
             oldest_proposal,
             progress,
@@ -233,7 +233,7 @@ impl HealthMonitor {
     }
 
     fn publish(&self, tracker: &Tracker) {
-        self.0.raft.set_log_stalled(tracker.state().condition == Condition::LogStalled);
+        self.0.raft.elections().set_log_stalled(tracker.state().condition == Condition::LogStalled);
         self.0.raft.peers().set_commit_blocked(tracker.is_commit_blocked());
         self.0.state.send_if_changed(tracker.state());
         self.0.step_down.send_if_changed(tracker.step_down());

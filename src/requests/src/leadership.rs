@@ -77,8 +77,8 @@ impl<State: Default> LeaderTicker<State> {
 
 /// Transfers leadership to `to`, or else to the best successor. Returns whether it succeeded.
 pub async fn transfer_leader(raft: &Raft, to: Option<MemberId>, election: Duration) -> bool {
-    let Some(successor) = to.or_else(|| raft.transferee()) else { return false };
-    match raft.transfer_leader(successor, election).await {
+    let Some(successor) = to.or_else(|| raft.transfers().transferee()) else { return false };
+    match raft.transfers().transfer_leader(successor, election).await {
         Ok(()) => info!(to = %successor, "transferred leadership"),
         Err(error) => {
             warn!(%error, "failed to transfer leadership");

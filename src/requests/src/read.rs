@@ -133,7 +133,7 @@ impl Reader {
     pub async fn view_unless_stalled(&self) -> Result<View, Error> {
         let deadline = Instant::now() + self.raft.plus_failover(self.timeout);
         let index = self.read_index(deadline).await?;
-        self.raft.wait_until_visible(index).await;
+        self.raft.reads().wait_until_visible(index).await;
         self.raft.applied().wait_unless_stalled(index).await.map_err(|_| Error::Stopped)?;
         Ok(View::new(self.storage.snapshot())?)
     }
@@ -287,7 +287,7 @@ impl Reader {
     async fn read_index(&self, deadline: Instant) -> Result<u64, Error> {
         let arrived = Instant::now();
         let mut fetched = pin!(self.fetch_read_index(deadline));
-        let Some(local) = self.raft.local_read_index() else { return fetched.await };
+        let Some(local) = self.raft.reads().local_read_index() else { return fetched.await };
         tokio::select! {
             biased;
             index = local => {
@@ -378,9 +378,10 @@ impl ReadIndexBatcher {
         // within a heartbeat interval, the leader requests it if needed.
         let held = match self.leader.is_local() {
             true => None,
-            false => {
-                timeout(self.raft.timing().heartbeat, self.raft.current_vote()).await.ok().flatten()
-            }
+            false => timeout(self.raft.timing().heartbeat, self.raft.reads().current_vote())
+                .await
+                .ok()
+                .flatten(),
         };
         let held =
             held.map(|VoteReport { voter, term, node }| HeldVote { member: voter.0, term, node });

@@ -16,13 +16,14 @@ use orrery_types::MemberId;
 impl Admin {
     /// Returns the read mode, and whether this member can use it.
     pub fn read_mode(&self) -> ReadModeStatus {
-        self.ctx.raft.read_mode_status()
+        self.ctx.raft.reads().read_mode_status()
     }
 
     /// Returns the status of each member that responds, as commit wait would judge its clock.
     pub async fn check_clocks(&self) -> Vec<MemberCare> {
         let check = async |status: MemberCare| {
-            let reads = self.ctx.raft.check_clock(MemberId(status.id), status.reads.clone()?).await;
+            let reads =
+                self.ctx.raft.reads().check_clock(MemberId(status.id), status.reads.clone()?).await;
             Some(MemberCare { reads: Some(reads?), ..status })
         };
         let mut checks = Vec::new();

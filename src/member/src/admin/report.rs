@@ -139,7 +139,8 @@ impl Admin {
             return link;
         }
         // Only afterwards, because concurrent TLS handshakes would add to the round-trip times.
-        let dial_error = timeout_at(deadline, Box::pin(self.ctx.raft.reconnect_error(id))).await;
+        let dial_error =
+            timeout_at(deadline, Box::pin(self.ctx.raft.links().reconnect_error(id))).await;
         PeerLink { dial_error: dial_error.ok().flatten().unwrap_or_default(), ..link }
     }
 
@@ -165,7 +166,7 @@ impl Admin {
             }
         }
         let (rtt, clock_offset_ms) = best.unwrap_or_default();
-        let (cause, error) = match (best, raft.dial_error(id)) {
+        let (cause, error) = match (best, raft.links().dial_error(id)) {
             (Some(_), _) => (FailureCause::Unspecified, String::new()),
             (None, Some(error)) => (error.failure_cause(), error.to_string()),
             (None, None) => (FailureCause::NoResponse, AdminRpcError::NoResponse.to_string()),

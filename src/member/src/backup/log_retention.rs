@@ -25,7 +25,7 @@ impl Backup {
             let free = ctx.dirs.last().and_then(|dir| free_bytes(dir).ok());
             let limit = RETAINED_BYTES_MAX.min(free.unwrap_or(u64::MAX) / FREE_SPACE_DIVISOR);
             let fits = ctx.raft.log().bytes_after(point.index) <= limit;
-            ctx.raft.retain_log_after(fits.then_some(point));
+            ctx.raft.retention().retain_log_after(fits.then_some(point));
             sleep(INTERVAL).await;
             let local = self.progress.borrow().uploaded;
             let uploaded = match local {

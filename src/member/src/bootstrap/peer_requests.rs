@@ -64,7 +64,7 @@ impl PeerRequestHandler {
         let proposals = Arc::new(ProposalHandler::new(raft.clone()));
         let resolver = PeerAddressResolver::new(&raft, &versions);
         PeerRequestHandler {
-            participants: raft.participants(),
+            participants: raft.membership().participants(),
             raft,
             lessor,
             hashes,
@@ -111,10 +111,14 @@ impl PeerRequestHandler {
         let not_leader = Reply::NotLeader(NotLeader {});
         match request {
             Request::Propose(_) | Request::ProposeOnce(_) => unreachable!("`handle` takes these"),
-            Request::ReadIndex(req) => match self.raft.read_index(req.held.map(to_vote)).await {
-                Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
-                Err(ReadError::NotLeader | ReadError::NoQuorum | ReadError::Stopped) => not_leader,
-            },
+            Request::ReadIndex(req) => {
+                match self.raft.reads().read_index(req.held.map(to_vote)).await {
+                    Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
+                    Err(ReadError::NotLeader | ReadError::NoQuorum | ReadError::Stopped) => {
+                        not_leader
+                    }
+                }
+            }
             Request::LeaseRenew(renew) => match self.lessor.renew(renew.id).await {
                 Some(ttl) => Reply::LeaseRenew(LeaseRenewReply { ttl }),
                 None => not_leader,
@@ -131,10 +135,12 @@ impl PeerRequestHandler {
             Request::HashKv(req) => {
                 Reply::HashKv(corruption::handle_hash_kv(&self.hashes, req.revision).await)
             }
-            Request::MemberPromote(req) => match self.raft.learner_is_ready(MemberId(req.id)) {
-                Some(ready) => Reply::MemberPromote(MemberPromoteReply { ready }),
-                None => not_leader,
-            },
+            Request::MemberPromote(req) => {
+                match self.raft.membership().learner_is_ready(MemberId(req.id)) {
+                    Some(ready) => Reply::MemberPromote(MemberPromoteReply { ready }),
+                    None => not_leader,
+                }
+            }
             Request::RegionLead(req) => match self.placement.move_to_region(&req.region).await {
                 Some(reply) => Reply::RegionLead(reply),
                 None => not_leader,
@@ -148,9 +154,15 @@ impl PeerRequestHandler {
                 Reply::Campaign(CampaignReply { leads: self.placement.campaign().await })
             }
             Request::Health(report) => Reply::Health(self.health.exchange(from, report)),
-            Request::Liveness(req) => Reply::Liveness(self.raft.on_liveness(from, req).await),
-            Request::Suspicion(req) => Reply::Suspicion(self.raft.on_suspicion(from, req)),
-            Request::ClockProbe(probe) => Reply::ClockProbe(self.raft.answer_clock_probe(probe)),
+            Request::Liveness(req) => {
+                Reply::Liveness(self.raft.elections().on_liveness(from, req).await)
+            }
+            Request::Suspicion(req) => {
+                Reply::Suspicion(self.raft.elections().on_suspicion(from, req))
+            }
+            Request::ClockProbe(probe) => {
+                Reply::ClockProbe(self.raft.reads().answer_clock_probe(probe))
+            }
             Request::Timing(req) => Reply::Timing(self.tuner.handle(req).await),
             Request::Announce(req) => Reply::Announce(self.resolver.on_announce(from, req).await),
             Request::History(history) => Reply::History(self.raft.history().respond(from, history)),

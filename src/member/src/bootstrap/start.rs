@@ -105,7 +105,7 @@ impl RunningNode {
             reads,
         })
         .await?;
-        filter.set_participants(raft.participants());
+        filter.set_participants(raft.membership().participants());
         let shared = (hub, exit.clone());
         let handles = Handles::new(&options, &raft, &storage, shared, pending.clone(), &state);
         let _ = lessor.set(handles.lessor.clone());
@@ -166,7 +166,12 @@ impl RunningNode {
     async fn wait_for_removal(&self) -> Option<()> {
         let (id, mut members) = (self.node.identity.member, self.members.clone());
         members.wait_for(|members| members.is_removed(id)).await.ok()?;
-        self.raft.participants().wait_for(|participants| !participants.contains(&id)).await.ok()?;
+        self.raft
+            .membership()
+            .participants()
+            .wait_for(|participants| !participants.contains(&id))
+            .await
+            .ok()?;
         // Give peers time to learn of the commit. Those that have will close their connections.
         tokio::time::sleep(self.raft.timing().election).await;
         Some(())
@@ -180,7 +185,7 @@ impl RunningNode {
 
     /// Gets the leader re-elected in `term`, as a migration does. Only tests call this.
     pub async fn raise_term(&self, term: u64) {
-        self.raft.raise_term(term).await;
+        self.raft.elections().raise_term(term).await;
     }
 
     /// Transfers leadership, if this member is the leader, to spare the cluster an election.
@@ -333,7 +338,8 @@ fn store_jobs(
 /// Returns the tasks that keep peer connections in line with membership and address changes.
 fn connection_jobs(raft: &Raft, members: &watch::Receiver<Arc<Members>>) -> Jobs {
     vec![
-        sync_addresses(raft.peers().clone(), members.clone(), raft.participants()).boxed(),
+        sync_addresses(raft.peers().clone(), members.clone(), raft.membership().participants())
+            .boxed(),
         address_lookup::discover_peers(raft.clone(), members.clone()).boxed(),
         raft.history().clone().watch_connections().boxed(),
     ]

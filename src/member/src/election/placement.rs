@@ -89,10 +89,11 @@ impl Placement {
     /// which blocks during a transfer.
     async fn election_loop(&self) {
         while !self.0.raft.is_stopped() {
-            let interval = if self.0.raft.may_campaign() { TRANSFER_CHECK_INTERVAL } else { TICK };
+            let interval =
+                if self.0.raft.elections().may_campaign() { TRANSFER_CHECK_INTERVAL } else { TICK };
             self.0.raft.ticks().sleep(interval).await;
-            self.0.raft.retry_transfer().await;
-            self.0.raft.campaign_if_needed().await;
+            self.0.raft.transfers().retry_transfer().await;
+            self.0.raft.elections().campaign_if_needed().await;
         }
     }
 
@@ -131,12 +132,12 @@ impl Placement {
     /// the leader.
     pub(crate) fn replicated_index(&self) -> Option<u64> {
         let members = self.0.members.borrow().clone();
-        let voters = self.0.raft.voters();
+        let voters = self.0.raft.membership().voters();
         // An initial member votes before it has published its start. An added member that has never
         // started does not vote and needs no log.
         let rows = members.rows.iter().map(|r| (MemberId(r.member.id), r.incarnation.is_some()));
         let ids = rows.filter_map(|(id, started)| (started || voters.contains(&id)).then_some(id));
-        self.0.raft.replicated_index(ids.filter(|id| members.is_data_voter(*id)))
+        self.0.raft.retention().replicated_index(ids.filter(|id| members.is_data_voter(*id)))
     }
 
     /// Returns whether this member is a witness, which holds no keys and leads only temporarily.
@@ -148,7 +149,7 @@ impl Placement {
     /// leader.
     pub(crate) async fn campaign(&self) -> bool {
         info!("campaigning on request");
-        self.0.raft.campaign().await
+        self.0.raft.elections().campaign().await
     }
 
     /// Blocks leadership transfers while the guard is held.
@@ -190,17 +191,17 @@ impl Placement {
         let ids = || members.rows.iter().map(|row| MemberId(row.member.id));
         let local = self.is_witness().then(|| self.0.raft.id());
         let witnesses = ids().filter(|id| members.role(*id) == Role::Witness).chain(local);
-        self.0.raft.set_witnesses(witnesses.collect());
+        self.0.raft.membership().set_witnesses(witnesses.collect());
         let is_allowed = |policy: Arc<RegionPolicy>| {
             let leaders = ids().filter(|id| members.is_data_voter(*id));
             let regions = leaders.map(|id| members.labels(id).region.as_str());
             orrery_region_policy::may_campaign(&policy, &self.0.labels.region, regions)
         };
         let eligible = !self.is_witness() && self.policy().is_none_or(is_allowed);
-        if eligible != self.0.raft.may_campaign() {
+        if eligible != self.0.raft.elections().may_campaign() {
             let region = &self.0.labels.region;
             info!(region, eligible, may = eligible, "campaign eligibility changed");
-            self.0.raft.set_may_campaign(eligible);
+            self.0.raft.elections().set_may_campaign(eligible);
         }
     }
 
@@ -281,7 +282,7 @@ impl Placement {
             return false;
         }
         let start = Instant::now();
-        match self.0.raft.transfer_leader(to, self.timeout()).await {
+        match self.0.raft.transfers().transfer_leader(to, self.timeout()).await {
             Ok(()) => info!(%to, region, took = ?start.elapsed(), "transferred leader to region"),
             Err(error) => {
                 warn!(%to, region, %error, "failed to transfer leader to region");
@@ -305,7 +306,7 @@ impl Placement {
         members: &'a Members,
         followers: &BTreeMap<MemberId, Follower>,
     ) -> Vec<MemberView<'a>> {
-        let voters = self.0.raft.voters();
+        let voters = self.0.raft.membership().voters();
         let views = members.rows.iter().map(|row| {
             let id = MemberId(row.member.id);
             let is_ready = followers.get(&id).is_some_and(|follower| follower.is_ready());

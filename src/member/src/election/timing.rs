@@ -155,8 +155,8 @@ impl ElectionTimeoutTuner {
             active: Some(self.active()),
             wanted: self.policy.preferred().map(wire_timing),
             is_fixed: self.is_fixed(),
-            round_trip_us: self.raft.max_voter_rtt().map_or(0, micros),
-            distance_us: self.raft.max_voter_distance().map_or(0, micros),
+            round_trip_us: self.raft.links().max_voter_rtt().map_or(0, micros),
+            distance_us: self.raft.links().max_voter_distance().map_or(0, micros),
         }
     }
 
@@ -202,7 +202,7 @@ impl ElectionTimeoutTuner {
             TimingPolicy::Preferred(_) => DetectionFloor::Heartbeats,
             TimingPolicy::Fixed(_) => return,
         };
-        self.raft.run_failure_detector(floor).await;
+        self.raft.elections().run_failure_detector(floor).await;
     }
 
     /// Runs the background loops.
@@ -222,7 +222,7 @@ impl ElectionTimeoutTuner {
     async fn member_loop(&self) {
         let (mut leadership, mut leaderless) = (self.raft.leadership(), None);
         while !self.raft.is_stopped() {
-            METRICS.timing.set(self.raft.timing().election, self.raft.max_voter_rtt());
+            METRICS.timing.set(self.raft.timing().election, self.raft.links().max_voter_rtt());
             let leader = leadership.borrow_and_update().leader;
             match leader {
                 Some(_) => leaderless = None,
@@ -239,7 +239,7 @@ impl ElectionTimeoutTuner {
     /// unilateral, because agreement needs a leader, and lasts until there is one.
     async fn on_leaderless(&self, since: Instant) {
         let current = self.raft.timing();
-        let round_trip = self.raft.quorum_rtt();
+        let round_trip = self.raft.links().quorum_rtt();
         let input = TimingInput { configured: None, rtt: None };
         if since.elapsed() >= current.election * LEADERLESS_TIMEOUTS
             && !self.is_fixed()
@@ -290,10 +290,10 @@ impl ElectionTimeoutTuner {
         reports: &BTreeMap<MemberId, Option<TimingReport>>,
         state: &mut TunerState,
     ) -> Option<Timing> {
-        let voters = self.raft.voters();
+        let voters = self.raft.membership().voters();
         let report = |voter: &MemberId| reports.get(voter).copied().flatten();
         let inputs: Vec<_> = voters.iter().map(|id| report(id).map(|r| r.input)).collect();
-        let verdict = recommend_timing(current, &inputs, self.raft.quorum_rtt());
+        let verdict = recommend_timing(current, &inputs, self.raft.links().quorum_rtt());
         let Retune::Decrease(timing, after) = verdict else {
             state.shorter = None;
             let differs = |report: &TimingReport| !report.is_fixed && report.active != current;
@@ -318,9 +318,9 @@ impl ElectionTimeoutTuner {
 
     /// Steps down so as to adopt the timing as a follower. A sole voter adopts it directly.
     async fn adopt_as_leader(&self, agreed: ClusterTiming, state: &mut TunerState) {
-        if self.raft.voters().len() == 1 {
+        if self.raft.membership().voters().len() == 1 {
             self.adopt(agreed.timing).await;
-        } else if !self.raft.is_sending_snapshot()
+        } else if !self.raft.retention().is_sending_snapshot()
             && state.failed_at.is_none_or(|at| at.elapsed() >= TRANSFER_RETRY)
         {
             info!(
@@ -335,7 +335,8 @@ impl ElectionTimeoutTuner {
 
     /// Returns the report of each member in the Raft configuration; `None` if it does not respond.
     async fn poll_all(&self) -> BTreeMap<MemberId, Option<TimingReport>> {
-        let members = self.raft.voters().into_iter().chain(self.raft.learners());
+        let members =
+            self.raft.membership().voters().into_iter().chain(self.raft.membership().learners());
         let polls = members.map(async |id| (id, self.poll(id, 0, RPC_TIMEOUT).await));
         join_all(polls).await.into_iter().collect()
     }

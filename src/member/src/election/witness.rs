@@ -42,7 +42,7 @@ pub(crate) async fn run(raft: Raft, leader: LeaderClient, placement: Placement) 
 
 /// Transfers leadership to the first voter that is ready for it.
 async fn transfer_loop(raft: &Raft, placement: &Placement) {
-    while let Some(ready) = raft.wait_for_transferee().await {
+    while let Some(ready) = raft.transfers().wait_for_transferee().await {
         let to = placement.successor().unwrap_or(ready);
         if !transfer_leader(raft, Some(to), raft.timing().election).await {
             sleep(RETRY).await;
@@ -58,7 +58,7 @@ async fn purge_loop(raft: &Raft, leader: &LeaderClient) {
         if let Ok(resp) = call.await
             && let Some(upto) = resp.upto.checked_sub(PROMOTE_LAG_MAX)
         {
-            raft.purge(upto).await;
+            raft.retention().purge(upto).await;
         }
     }
 }
@@ -73,7 +73,7 @@ async fn warn_loop(raft: &Raft) {
                 // Raft has stopped.
                 Ok(Err(_)) => return,
                 Err(_) => warn!(
-                    log_from = raft.purged().map_or(0, |index| index + 1),
+                    log_from = raft.retention().purged().map_or(0, |index| index + 1),
                     "writes are unavailable: this witness is waiting for a data-bearing voter \
                      that has all entries before log_from, to catch it up and transfer leadership"
                 ),

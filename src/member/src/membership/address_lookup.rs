@@ -26,7 +26,7 @@ pub(crate) async fn discover_peers(raft: Raft, members: watch::Receiver<Arc<Memb
     while !raft.is_stopped() {
         raft.ticks().sleep(INTERVAL).await;
         let listed: Vec<MemberId> = members.borrow().ids().collect();
-        let missing = listed.iter().filter(|id| !raft.unreachable_for(**id).is_zero());
+        let missing = listed.iter().filter(|id| !raft.links().unreachable_for(**id).is_zero());
         let req = AddressesRequest { members: missing.map(|id| id.0).collect() };
         if req.members.is_empty() {
             continue;
@@ -52,7 +52,7 @@ pub(crate) async fn discover_peers(raft: Raft, members: watch::Receiver<Arc<Memb
 /// Returns the addresses of the requested members that this member is connected to.
 pub(crate) fn handle(raft: &Raft, req: AddressesRequest) -> AddressesReply {
     let addresses = |id: u64| {
-        raft.connected_since(MemberId(id))?;
+        raft.links().connected_since(MemberId(id))?;
         let urls = raft.peers().known_addresses(MemberId(id));
         Some(MemberAddresses { id, peer_urls: urls.iter().map(ToString::to_string).collect() })
     };

@@ -114,7 +114,10 @@ impl JoinCoordinator {
                 let reason = self.forward_join(req).await.map_or_else(|err| err, |r| r.waiting);
                 if reason.is_empty() {
                     // Only then can the cluster tolerate the loss of another member.
-                    ctx.raft.wait_voter_status(self_id, ctx.labels.role() != Role::Read).await;
+                    ctx.raft
+                        .membership()
+                        .wait_voter_status(self_id, ctx.labels.role() != Role::Read)
+                        .await;
                     return info!("finished joining the cluster");
                 }
                 if std::mem::replace(&mut last, reason) != last {
@@ -253,11 +256,16 @@ impl JoinCoordinator {
         let down = members.ids().filter(|id| !self.ctx.is_connected(*id));
         let is_recent = |(at, _): &(Instant, _)| at.elapsed() < settings.join_replace_interval;
         ClusterHealth {
-            down: down.map(|id| (id, raft.unreachable_for(id))).collect(),
-            caught_up: raft.caught_up(),
-            voters: raft.voters(),
-            is_changing: raft.is_joint()
-                || raft.participants().borrow().iter().any(|id| members.get(*id).is_none()),
+            down: down.map(|id| (id, raft.links().unreachable_for(id))).collect(),
+            caught_up: raft.membership().caught_up(),
+            voters: raft.membership().voters(),
+            is_changing: raft.membership().is_joint()
+                || raft
+                    .membership()
+                    .participants()
+                    .borrow()
+                    .iter()
+                    .any(|id| members.get(*id).is_none()),
             replaced_for: state.replaced.map(|(_, id)| id),
             may_replace: state.replaced.filter(is_recent).is_none(),
             election: raft.timing().election,

@@ -76,7 +76,7 @@ impl PeerAddressResolver {
     /// Handles the announcement that a peer sends after starting or reconnecting.
     pub(crate) async fn on_announce(&self, from: MemberId, req: Announce) -> AnnounceReply {
         // Of two processes, the one at the member's known address wins.
-        let existing = match self.raft.connected_since(from) {
+        let existing = match self.raft.links().connected_since(from) {
             Some(_) => self.versions.run_id_of(from).await,
             None => None,
         };
@@ -86,14 +86,14 @@ impl PeerAddressResolver {
         }
         let urls: Vec<_> = req.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
         if !urls.is_empty() {
-            self.raft.set_fallback_urls(from, urls.clone());
+            self.raft.links().set_fallback_urls(from, urls.clone());
         }
         AnnounceReply { is_copy: false, reached_at: self.probe_urls(from, &urls).await }
     }
 
     /// Returns the `urls` at which `member` responds. Empty unless it has left its listed address.
     async fn probe_urls(&self, member: MemberId, urls: &[PeerUrl]) -> Vec<String> {
-        let Some(current) = &self.raft.discovered_url(member) else { return Vec::new() };
+        let Some(current) = &self.raft.links().discovered_url(member) else { return Vec::new() };
         let probes = urls.iter().map(|url| async move {
             let probe = timeout(PROBE_TIMEOUT, self.raft.peers().probe(member, url));
             (url == current || matches!(probe.await, Ok(Ok(())))).then(|| url.to_string())
@@ -154,7 +154,7 @@ impl AddressAnnouncer {
                 has_moved = false;
             }
             let is_due = |id: &MemberId| {
-                let since = self.raft.connected_since(*id)?;
+                let since = self.raft.links().connected_since(*id)?;
                 let prev = attempts.get(id).filter(|last| last.connection == since);
                 let can_skip = |last: &Attempt| {
                     last.acked && !has_moved || last.sent_at.elapsed() < RESEND_DELAY
@@ -198,7 +198,7 @@ impl AddressAnnouncer {
                 // registers them may not have run yet.
                 super::publish::set_addresses(self.raft.peers(), &row.member);
                 let urls = urls.iter().filter_map(|url| url.parse().ok()).collect();
-                self.raft.set_fallback_urls(MemberId(row.member.id), urls);
+                self.raft.links().set_fallback_urls(MemberId(row.member.id), urls);
             }
         }
     }

@@ -64,7 +64,7 @@ pub(crate) async fn publish(
         attrs;
     if is_new {
         let ids: Vec<MemberId> = initial_members.iter().map(|member| MemberId(member.id)).collect();
-        if raft.initialize(&ids).await.is_err() {
+        if raft.membership().initialize(&ids).await.is_err() {
             return;
         }
     }

@@ -68,27 +68,33 @@ pub(crate) async fn run(raft: Raft, members: watch::Receiver<Arc<Members>>) {
     let mut ticker = leader_ticker(&raft);
     while let Some(()) = ticker.aligned(raft.ticks(), RECONCILE_INTERVAL).await {
         // A witness leads only temporarily, and leaves this to its successor.
-        if raft.is_witness(raft.id()) {
+        if raft.membership().is_witness(raft.id()) {
             continue;
         }
-        let learners = raft.learners();
-        let connected = |id: &MemberId| raft.connected_for(*id, Duration::ZERO);
-        let ready = raft.caught_up().intersection(&learners).copied().filter(connected).collect();
-        let (joint, election) = (raft.is_joint(), raft.timing().election);
-        let current = RaftMembers { voters: raft.voters(), learners, ready, joint };
+        let learners = raft.membership().learners();
+        let connected = |id: &MemberId| raft.links().connected_for(*id, Duration::ZERO);
+        let ready = raft
+            .membership()
+            .caught_up()
+            .intersection(&learners)
+            .copied()
+            .filter(connected)
+            .collect();
+        let (joint, election) = (raft.membership().is_joint(), raft.timing().election);
+        let current = RaftMembers { voters: raft.membership().voters(), learners, ready, joint };
         let step = next_step(&members.borrow(), &current);
         let result = match step {
             None => continue,
-            Some(Step::AddLearner(id)) => raft.add_learner(id).await,
-            Some(Step::Promote(id)) => raft.add_voter(id).await,
+            Some(Step::AddLearner(id)) => raft.membership().add_learner(id).await,
+            Some(Step::Promote(id)) => raft.membership().add_voter(id).await,
             // Transfer leadership first, so that the removal causes no election timeout.
             Some(Step::Remove(id))
                 if id == raft.id() && transfer_leader(&raft, None, election).await =>
             {
                 continue;
             }
-            Some(Step::Remove(id)) => raft.remove(id).await,
-            Some(Step::Finish) => raft.leave_joint().await,
+            Some(Step::Remove(id)) => raft.membership().remove(id).await,
+            Some(Step::Finish) => raft.membership().leave_joint().await,
         };
         match result {
             Ok(()) => info!(?step, "changed Raft membership"),

@@ -20,7 +20,7 @@ impl SyncTask {
             let (raft, term) = (self.deps.raft.clone(), header.raft_term);
             info!(name = self.standby.name, term, "holding an election to reach the source's term");
             // The election drops this task, because the member briefly loses leadership.
-            uncancelled(async move { raft.raise_term(term).await }).await;
+            uncancelled(async move { raft.elections().raise_term(term).await }).await;
         }
         self.check_term(header)
     }

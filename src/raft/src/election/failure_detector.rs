@@ -13,7 +13,7 @@ use std::{
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::Raft;
+use crate::Elections;
 use orrery_concurrency::watch;
 use orrery_types::{Timing, Vote};
 
@@ -160,11 +160,11 @@ impl FailureDetector {
     }
 }
 
-impl Raft {
+impl Elections<'_> {
     /// Records a message from `leader`.
-    pub(crate) fn record_contact(&self, leader: Vote) {
-        let detector = &self.0.detector;
-        let timing = self.timing();
+    pub(crate) fn record_contact(self, leader: Vote) {
+        let detector = &self.state.detector;
+        let timing = self.raft.timing();
         let mut history = detector.history();
         history.record(leader, Instant::now(), timing);
         if history.leader.is_some_and(|(latest, _)| latest == leader) {
@@ -173,9 +173,9 @@ impl Raft {
     }
 
     /// Records a liveness message from `leader`.
-    pub(crate) fn record_liveness(&self, leader: Vote) {
+    pub(crate) fn record_liveness(self, leader: Vote) {
         self.record_contact(leader);
-        let mut history = self.0.detector.history();
+        let mut history = self.state.detector.history();
         if history.leader.is_some_and(|(latest, _)| latest == leader) {
             history.sends_liveness = Some(leader);
         }
@@ -183,15 +183,15 @@ impl Raft {
 
     /// Runs the failure detector until Raft stops.
     pub async fn run_failure_detector(self, floor: DetectionFloor) {
-        let detector = &self.0.detector;
+        let detector = &self.state.detector;
         let mut resumed = Instant::now();
-        while !self.is_stopped() {
-            let (timeout, expiry) = detector.check(self.timing().heartbeat, floor, resumed);
+        while !self.raft.is_stopped() {
+            let (timeout, expiry) = detector.check(self.raft.timing().heartbeat, floor, resumed);
             // Wake shortly before the expiry too, to notice a pause that ends near it. While the
             // leader is healthy, a tick that other jobs share usually comes first.
             let now = Instant::now();
             let early = expiry - timeout * 2 / PAUSE_DIVISOR;
-            let tick = self.ticks().after(now, self.timing().election / 4);
+            let tick = self.raft.ticks().after(now, self.raft.timing().election / 4);
             let deadline = tick.min(if early > now { early } else { expiry });
             sleep_until(deadline).await;
             if deadline.elapsed() > (timeout / PAUSE_DIVISOR).max(TIMER_RESOLUTION) {

@@ -13,24 +13,26 @@
 use std::io;
 
 use futures::FutureExt;
-use openraft::{async_runtime::watch::WatchReceiver, raft::TransferLeaderRequest};
+use openraft::raft::TransferLeaderRequest;
 use tokio::{task::unconstrained, time::timeout};
 use tracing::info;
 
 use crate::{
-    OpenMetrics, PeerError, Raft,
+    Elections, OpenMetrics, PeerError,
     message::{LeaderLostReply, LeaderLostRequest},
     transport::LinkState,
-    type_config::{log_id_from_open, log_id_to_open, vote_from_open, vote_to_open},
-    witness::Rank,
+    type_config::{log_id_to_open, vote_from_open, vote_to_open},
 };
 use orrery_types::{LogId, MemberId, Vote};
 
-impl Raft {
+/// Precedence in a fast election: longest log, then data-bearing over witness, then highest ID.
+pub(super) type Rank = (Option<LogId>, bool, MemberId);
+
+impl Elections<'_> {
     /// Campaigns whenever the leader is lost and this member is the best successor. Runs until Raft
     /// stops.
     pub(crate) async fn run_fast_election(self) {
-        let is_followed = |vote: Vote| vote.committed && vote.node != self.id().0;
+        let is_followed = |vote: Vote| vote.committed && vote.node != self.raft.id().0;
         while let Some(vote) = self.wait_vote(is_followed).await {
             let superseded = || self.wait_vote(move |current| current != vote);
             tokio::select! {
@@ -41,74 +43,77 @@ impl Raft {
                 () = self.wait_leader_lost(vote) => self.try_fast_election(vote).await,
             }
             // Wait for the election, or for a better successor to notice the loss.
-            let _ = timeout(self.timing().heartbeat, superseded()).await;
+            let _ = timeout(self.raft.timing().heartbeat, superseded()).await;
         }
     }
 
     /// Waits for a vote that satisfies `condition`. Returns `None` once Raft has stopped.
-    pub(super) async fn wait_vote(&self, condition: impl Fn(Vote) -> bool) -> Option<Vote> {
-        let mut election = self.0.election.clone();
+    pub(super) async fn wait_vote(self, condition: impl Fn(Vote) -> bool) -> Option<Vote> {
+        let mut election = self.raft.0.election.clone();
         election.has_changed().ok()?;
         election.wait_for(move |state| state.vote.is_some_and(&condition)).await.ok()?.vote
     }
 
     /// Handles another voter's request to confirm that the leader is lost.
-    pub(crate) async fn confirm_leader_lost(&self, request: LeaderLostRequest) -> LeaderLostReply {
+    pub(crate) async fn confirm_leader_lost(self, request: LeaderLostRequest) -> LeaderLostReply {
         let lost = self.wait_leader_lost(request.vote);
         // The requester may simply have noticed first.
-        let lost = timeout(self.timing().heartbeat, lost).await.is_ok();
-        let vote = self.with_metrics(current_vote);
+        let lost = timeout(self.raft.timing().heartbeat, lost).await.is_ok();
+        let vote = self.raft.with_metrics(current_vote);
         LeaderLostReply { lost: lost && vote == request.vote, last: self.last_entry_as_candidate() }
     }
 
     /// Returns `None` if this member cannot become leader, so that it outranks none that can.
-    pub(super) fn last_entry_as_candidate(&self) -> Option<LogId> {
-        self.last_entry().filter(|_| self.may_take_over())
+    pub(super) fn last_entry_as_candidate(self) -> Option<LogId> {
+        self.raft.last_entry().filter(|_| self.may_take_over())
     }
 
     /// Campaigns if a quorum confirms the loss and this member ranks highest in it.
-    async fn try_fast_election(&self, vote: Vote) {
-        let voters = self.voters();
-        if self.is_joint() || !voters.contains(&self.id()) {
+    async fn try_fast_election(self, vote: Vote) {
+        let voters = self.raft.membership().voters();
+        if self.raft.membership().is_joint() || !voters.contains(&self.raft.id()) {
             return;
         }
         let others = voters.iter().copied();
-        let others = Vec::from_iter(others.filter(|id| *id != self.id() && id.0 != vote.node));
+        let others = Vec::from_iter(others.filter(|id| *id != self.raft.id() && id.0 != vote.node));
         self.announce_suspicion(vote, &others);
         if !self.may_take_over() {
             return;
         }
         let confirmed = self.collect_suspicions(vote, others, voters.len() / 2).await;
-        let last = self.last_entry();
+        let last = self.raft.last_entry();
         // The leader may have been heard from in the meantime.
         let is_lost = unconstrained(self.wait_leader_lost(vote)).now_or_never().is_some();
-        if !is_lost || !is_successor(self.rank(last, self.id()), &confirmed, voters.len()) {
+        if !is_lost || !is_successor(self.rank(last, self.raft.id()), &confirmed, voters.len()) {
             return;
         }
         info!(leader = %MemberId(vote.node), "leader is lost; starting fast election");
         let from = vote_to_open(vote);
-        let transfer = TransferLeaderRequest::new(from, self.id().0, last.map(log_id_to_open));
+        let transfer = TransferLeaderRequest::new(from, self.raft.id().0, last.map(log_id_to_open));
         // A rejection is retried. An error means that Raft has stopped, which is reported
         // elsewhere.
-        let _ = self.acquire().await.handle_transfer_leader(transfer).await;
+        let _ = self.raft.acquire().await.handle_transfer_leader(transfer).await;
     }
 
     /// Returns whether this member may campaign. A witness may, in order to catch up another voter.
-    fn may_take_over(&self) -> bool {
-        (self.may_campaign() || self.is_witness(self.id())) && !self.is_log_stalled()
+    fn may_take_over(self) -> bool {
+        (self.may_campaign() || self.raft.membership().is_witness(self.raft.id()))
+            && !self.is_log_stalled()
     }
 
     /// Waits until `leader` has exited or is suspected by the failure detector.
-    async fn wait_leader_lost(&self, leader: Vote) {
+    async fn wait_leader_lost(self, leader: Vote) {
         tokio::select! {
             () = self.wait_exited(MemberId(leader.node)) => (),
-            () = self.0.detector.wait_suspected(leader) => (),
+            () = self.state.detector.wait_suspected(leader) => (),
         }
     }
 
     /// Waits until `member` refuses connections, which shows that its process has exited.
-    async fn wait_exited(&self, member: MemberId) {
-        let Some(mut link) = self.0.peers.link(member) else { return std::future::pending().await };
+    async fn wait_exited(self, member: MemberId) {
+        let Some(mut link) = self.raft.0.peers.link(member) else {
+            return std::future::pending().await;
+        };
         let refused = link.wait_for(|link| match link {
             LinkState::Down { error: PeerError::Unreachable { kind, .. }, .. } => {
                 *kind == io::ErrorKind::ConnectionRefused
@@ -121,10 +126,8 @@ impl Raft {
         }
     }
 
-    /// Returns the ID of the last entry in the local log.
-    pub fn last_entry(&self) -> Option<LogId> {
-        let metrics = self.0.supervisor.current().raft.data_metrics();
-        metrics.borrow_watched().last_log.as_ref().map(log_id_from_open)
+    pub(super) fn rank(self, last: Option<LogId>, id: MemberId) -> Rank {
+        (last, !self.raft.membership().is_witness(id), id)
     }
 }
 

@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout_at};
 
+use super::fast_election::Rank;
 use crate::{
-    Raft,
+    Elections,
     message::{LeaderLostRequest, Reply, Request},
-    witness::Rank,
 };
 use orrery_concurrency::watch;
 use orrery_proto::{
@@ -34,35 +34,35 @@ pub(crate) struct Announced {
     received: Instant,
 }
 
-impl Raft {
+impl Elections<'_> {
     /// Records that `voter` has lost its leader.
-    pub fn on_suspicion(&self, voter: MemberId, suspicion: Suspicion) -> SuspicionReply {
+    pub fn on_suspicion(self, voter: MemberId, suspicion: Suspicion) -> SuspicionReply {
         let announced = Announced {
             leader: Vote { term: suspicion.term, node: suspicion.leader, committed: true },
             last: suspicion.last.map(|mark| mark.id()),
             received: Instant::now(),
         };
-        self.0.suspicions.send_modify(|all| {
+        self.state.suspicions.send_modify(|all| {
             all.insert(voter, announced);
         });
         SuspicionReply {}
     }
 
     /// Tells `others` that `leader` is lost, without waiting for them.
-    pub(super) fn announce_suspicion(&self, leader: Vote, others: &[MemberId]) {
+    pub(super) fn announce_suspicion(self, leader: Vote, others: &[MemberId]) {
         let last = self.last_entry_as_candidate().map(|id| Mark::default().with_id(id));
         let suspicion = Suspicion { term: leader.term, leader: leader.node, last };
         for &voter in others {
-            let raft = self.clone();
+            let raft = self.raft.clone();
             let request = peer::request::Request::Suspicion(suspicion);
-            tokio::spawn(async move { raft.ask(voter, request).await });
+            tokio::spawn(async move { raft.links().ask(voter, request).await });
         }
     }
 
     /// Returns the ranks of those `others` that have lost `leader` too. Once there are `needed`,
     /// waits only for answers that are not overdue, since a lost region may have several voters.
     pub(super) async fn collect_suspicions(
-        &self,
+        self,
         leader: Vote,
         mut others: Vec<MemberId>,
         needed: usize,
@@ -75,7 +75,7 @@ impl Raft {
             let next = if ranks.len() < needed {
                 answers.next().await
             } else {
-                let times = others.iter().filter_map(|id| self.0.peers.lowest_round_trip(*id));
+                let times = others.iter().filter_map(|id| self.raft.0.peers.lowest_round_trip(*id));
                 let due = start + times.max().unwrap_or_default() + SPREAD;
                 timeout_at(due, answers.next()).await.ok().flatten()
             };
@@ -86,13 +86,13 @@ impl Raft {
     }
 
     /// Returns the rank of `voter` if it has lost `leader`.
-    async fn suspicion_of(&self, voter: MemberId, leader: Vote) -> Option<Rank> {
+    async fn suspicion_of(self, voter: MemberId, leader: Vote) -> Option<Rank> {
         // An older suspicion may have ended since.
         let is_current = |it: &Announced| it.leader == leader && it.received.elapsed() < SPREAD;
-        let mut suspicions = self.0.suspicions.subscribe();
+        let mut suspicions = self.state.suspicions.subscribe();
         let told = suspicions.wait_for(|all| all.get(&voter).is_some_and(is_current));
         let request = Request::LeaderLost(LeaderLostRequest { vote: leader });
-        let asked = self.0.peers.request(voter, request, self.timing().heartbeat * 2);
+        let asked = self.raft.0.peers.request(voter, request, self.raft.timing().heartbeat * 2);
         let last = tokio::select! {
             biased;
             reply = asked => match reply {

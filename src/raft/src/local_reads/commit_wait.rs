@@ -21,7 +21,7 @@ use orrery_clocks::Micros;
 use prost::Message;
 
 use super::{DURATION_MAX, LocalReads, MILLISECOND, lock, micros, sleep, with_drift};
-use crate::Raft;
+use crate::Reads;
 use orrery_proto::{
     Format,
     command::{Command, command::Operation},
@@ -140,11 +140,11 @@ impl LocalReads {
     }
 }
 
-impl Raft {
+impl<'a> Reads<'a> {
     /// Returns the read index for a read that has already arrived, if commit wait can be used. The
     /// future is normally ready. It never completes if closed timestamps have stopped.
-    pub fn local_read_index(&self) -> Option<impl Future<Output = u64> + Send> {
-        let reads = &self.0.reads;
+    pub fn local_read_index(self) -> Option<impl Future<Output = u64> + Send + use<'a>> {
+        let reads = self.local;
         let is_enabled = *reads.mode.borrow() == ReadMode::CommitWait;
         let (_, latest) = is_enabled.then(|| reads.clock.interval())??;
         Some(async move {
@@ -160,8 +160,8 @@ impl Raft {
     }
 
     /// Waits for as long as commit wait delays the entry at `index`, which is not a stall.
-    pub async fn wait_until_visible(&self, index: u64) {
-        let reads = &self.0.reads;
+    pub async fn wait_until_visible(self, index: u64) {
+        let reads = self.local;
         let last = lock(&reads.schedule).pending.iter().rfind(|it| it.id.index <= index).copied();
         if let Some(left @ 1..) = last.map(|last| reads.time_left(&last)) {
             sleep(left).await;
@@ -169,31 +169,34 @@ impl Raft {
     }
 
     /// Appends closed timestamps whenever this member leads, until Raft stops.
-    pub(super) async fn close_timestamps(&self) {
-        let mut leadership = self.leadership();
-        while let Ok(state) = leadership.wait_for(|state| state.leader == Some(self.id())).await {
+    pub(super) async fn close_timestamps(self) {
+        let mut leadership = self.raft.leadership();
+        while let Ok(state) =
+            leadership.wait_for(|state| state.leader == Some(self.raft.id())).await
+        {
             if let Some(timestamp) = self.next_timestamp(state.term) {
                 let commands = vec![command(timestamp).encode_to_vec().into()];
                 // The next one replaces one that fails.
-                drop(self.submit(state.term, commands, Vec::new()).await);
+                drop(self.raft.proposals().submit(state.term, commands, Vec::new()).await);
             }
-            self.ticks().sleep(INTERVAL).await;
+            self.raft.ticks().sleep(INTERVAL).await;
         }
     }
 
     /// Returns a time that lasts until the next timestamp is known to be committed everywhere.
-    fn next_timestamp(&self, term: u64) -> Option<ClosedTimestamp> {
+    fn next_timestamp(self, term: u64) -> Option<ClosedTimestamp> {
         // By the lowest round trips, so that a degraded member does not delay all writes.
-        let readers = self.0.peers.connected_members().into_iter();
-        let readers = readers.filter(|id| !self.is_witness(*id));
-        let farthest = readers.filter_map(|id| self.0.peers.lowest_round_trip(id)).max();
+        let readers = self.raft.0.peers.connected_members().into_iter();
+        let readers = readers.filter(|id| !self.raft.membership().is_witness(*id));
+        let farthest = readers.filter_map(|id| self.raft.0.peers.lowest_round_trip(id)).max();
         let farthest = farthest.unwrap_or_default();
-        let travel = micros(self.quorum_rtt().unwrap_or(farthest) + farthest / 2 + INTERVAL);
-        let schedule = lock(&self.0.reads.schedule);
+        let travel =
+            micros(self.raft.links().quorum_rtt().unwrap_or(farthest) + farthest / 2 + INTERVAL);
+        let schedule = lock(&self.local.schedule);
         if schedule.pending.iter().rev().nth(UNAPPLIED_MAX).is_some_and(|it| it.id.term == term) {
             return None;
         }
-        let (earliest, latest) = self.0.reads.clock.interval()?;
+        let (earliest, latest) = self.local.clock.interval()?;
         let uncertainty = (latest - earliest) / 2 + schedule.peer_error;
         let delay = (travel + uncertainty + MARGIN).min(DURATION_MAX);
         Some(ClosedTimestamp { unix_us: earliest + delay, delay_us: delay.try_into().ok()? })

@@ -20,7 +20,7 @@ use orrery_clocks::Micros;
 use tokio::time::timeout;
 
 use super::{DURATION_MAX, LocalReads, MILLISECOND, lock, micros, sleep};
-use crate::{Raft, type_config::vote_from_open};
+use crate::{Reads, type_config::vote_from_open};
 use orrery_proto::{Format, read_mode::ReadMode};
 use orrery_types::{MemberId, Vote};
 
@@ -111,38 +111,37 @@ impl LocalReads {
     }
 }
 
-impl Raft {
+impl Reads<'_> {
     /// Returns the request to send now, if this member may hold a lease.
-    pub(crate) fn begin_renewal(&self) -> Option<Renewal> {
-        let now = self.0.reads.lease_time()?;
+    pub(crate) fn begin_renewal(self) -> Option<Renewal> {
+        let now = self.local.lease_time()?;
         let duration = self.lease_duration();
         // 80% on a clock that is 10% slow end before 100% on one that is 10% fast.
         Some(Renewal { duration_us: duration.try_into().ok()?, end: now + duration * 4 / 5 })
     }
 
-    fn lease_duration(&self) -> Micros {
+    fn lease_duration(self) -> Micros {
         fail::fail_point!("longest-lease", |_| DURATION_MAX);
-        (self.quorum_rtt().map_or(0, micros) * 2 + MARGIN).min(DURATION_MAX)
+        (self.raft.links().quorum_rtt().map_or(0, micros) * 2 + MARGIN).min(DURATION_MAX)
     }
 
     /// Gives `leader` a promise if this member holds its vote, and returns whether it did.
-    pub(crate) async fn promise(&self, leader: Vote, duration_us: u32) -> bool {
-        let (reads, leader, duration) =
-            (self.0.reads.clone(), leader_of(leader), duration_us.into());
+    pub(crate) async fn promise(self, leader: Vote, duration_us: u32) -> bool {
+        let (reads, leader, duration) = (self.local.clone(), leader_of(leader), duration_us.into());
         if !(1..=DURATION_MAX).contains(&duration)
-            || self.0.peers.formats().persisted() < Format::READ_MODES
+            || self.raft.0.peers.formats().persisted() < Format::READ_MODES
         {
             return false;
         }
         // In openraft's core task, no vote can come between the check and the promise.
         let promise = async {
-            let raft = self.acquire().await;
+            let raft = self.raft.acquire().await;
             raft.with_raft_state(move |state| {
                 leader_of(vote_from_open(state.vote_ref())) == leader
                     && reads.promise(leader, duration).is_some()
             })
             .await
         };
-        matches!(timeout(self.timing().election, promise).await, Ok(Ok(true)))
+        matches!(timeout(self.raft.timing().election, promise).await, Ok(Ok(true)))
     }
 }

@@ -13,7 +13,7 @@ use super::{
     cross_check::{CrossCheck, Probe},
     lock,
 };
-use crate::Raft;
+use crate::Reads;
 use orrery_concurrency::watch;
 use orrery_proto::{
     peer::{ClockProbe, ClockReading, reply::Reply, request::Request},
@@ -52,58 +52,61 @@ impl LocalReads {
     }
 }
 
-impl Raft {
+impl Reads<'_> {
     /// Returns the task that runs the mode in `members`. With the read index, it only waits.
     pub fn follow_read_mode(
         self,
-        mut members: watch::Receiver<Arc<Members>>,
+        members: watch::Receiver<Arc<Members>>,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            loop {
-                let mode = members.borrow().read_mode;
-                self.0.reads.mode.send_replace(mode);
-                METRICS.reads.fallback.set(0);
-                METRICS.reads.clock_error.set(0.0);
-                tokio::select! {
-                    changed = members.wait_for(|members| members.read_mode != mode) => {
-                        if changed.is_err() {
-                            return;
-                        }
+        let raft = self.raft.clone();
+        Box::pin(async move { raft.reads().follow(members).await })
+    }
+
+    async fn follow(self, mut members: watch::Receiver<Arc<Members>>) {
+        loop {
+            let mode = members.borrow().read_mode;
+            self.local.mode.send_replace(mode);
+            METRICS.reads.fallback.set(0);
+            METRICS.reads.clock_error.set(0.0);
+            tokio::select! {
+                changed = members.wait_for(|members| members.read_mode != mode) => {
+                    if changed.is_err() {
+                        return;
                     }
-                    () = self.check_clocks(mode), if mode != ReadMode::ReadIndex => return,
-                    () = self.close_timestamps(), if mode == ReadMode::CommitWait => return,
                 }
+                () = self.check_clocks(mode), if mode != ReadMode::ReadIndex => return,
+                () = self.close_timestamps(), if mode == ReadMode::CommitWait => return,
             }
-        })
+        }
     }
 
     /// Answers another member's clock probe.
-    pub fn answer_clock_probe(&self, probe: ClockProbe) -> ClockReading {
+    pub fn answer_clock_probe(self, probe: ClockProbe) -> ClockReading {
         let reading = self.clock_reading();
         match probe.with_bound {
-            true => ClockReading { error_us: self.0.reads.clock.error_bound(), ..reading },
+            true => ClockReading { error_us: self.local.clock.error_bound(), ..reading },
             false => reading,
         }
     }
 
     /// Returns the time, with an error bound if the mode or a flag provides one.
-    pub fn clock_reading(&self) -> ClockReading {
-        let mode = *self.0.reads.mode.borrow();
-        self.0.reads.clock.sample(mode)
+    pub fn clock_reading(self) -> ClockReading {
+        let mode = *self.local.mode.borrow();
+        self.local.clock.sample(mode)
     }
 
     /// Returns the read mode, and whether this member can use it.
-    pub fn read_mode_status(&self) -> ReadModeStatus {
-        let mode = *self.0.reads.mode.borrow();
+    pub fn read_mode_status(self) -> ReadModeStatus {
+        let mode = *self.local.mode.borrow();
         let clock_error_us = self.clock_reading().error_us;
-        let fallback = self.0.reads.fallback(mode).map(|reason| reason.to_string());
+        let fallback = self.local.fallback(mode).map(|reason| reason.to_string());
         ReadModeStatus { mode: mode.into(), fallback: fallback.unwrap_or_default(), clock_error_us }
     }
 
     /// Replaces the bound and the fallback in `status` by those that `member` would have with
     /// commit wait. Returns `None` if it does not respond.
     pub async fn check_clock(
-        &self,
+        self,
         member: MemberId,
         status: ReadModeStatus,
     ) -> Option<ReadModeStatus> {
@@ -116,28 +119,28 @@ impl Raft {
         Some(ReadModeStatus { fallback: fallback.unwrap_or_default(), clock_error_us, ..status })
     }
 
-    async fn error_bound_of(&self, member: MemberId) -> Option<Option<Micros>> {
+    async fn error_bound_of(self, member: MemberId) -> Option<Option<Micros>> {
         let probe = ClockProbe { with_bound: true };
-        if member == self.id() {
+        if member == self.raft.id() {
             return Some(self.answer_clock_probe(probe).error_us);
         }
-        match self.ask(member, Request::ClockProbe(probe)).await? {
+        match self.raft.links().ask(member, Request::ClockProbe(probe)).await? {
             Reply::ClockProbe(reading) => Some(reading.error_us),
             _ => None,
         }
     }
 
     /// Runs until Raft stops. Probes overlap, so a silent voter delays no verdict.
-    async fn check_clocks(&self, mode: ReadMode) {
-        let (reads, start) = (&self.0.reads, Instant::now());
-        let mut check = CrossCheck::new(self.id(), mode);
+    async fn check_clocks(self, mode: ReadMode) {
+        let (reads, start) = (&self.local, Instant::now());
+        let mut check = CrossCheck::new(self.raft.id(), mode);
         let mut probes = FuturesUnordered::new();
         let (mut due, mut logged) = (start, None);
-        while !self.is_stopped() {
+        while !self.raft.is_stopped() {
             tokio::select! {
                 () = sleep_until(due) => {
-                    due = self.ticks().next(PROBE_INTERVAL);
-                    let others = self.voters().into_iter().filter(|id| *id != self.id());
+                    due = self.raft.ticks().next(PROBE_INTERVAL);
+                    let others = self.raft.membership().voters().into_iter().filter(|id| *id != self.raft.id());
                     probes.extend(others.map(|voter| self.probe_clock(voter)));
                 }
                 Some(answer) = probes.next() => if let Some((voter, probe)) = answer {
@@ -145,7 +148,11 @@ impl Raft {
                 },
             }
             let now = reads.clock.sample(mode);
-            reads.clock.set_verdict(check.verdict(&self.voters(), now), mode, now);
+            reads.clock.set_verdict(
+                check.verdict(&self.raft.membership().voters(), now),
+                mode,
+                now,
+            );
             lock(&reads.schedule).peer_error = check.largest_error();
             let fallback = reads.fallback(mode);
             let error = now.error_us.filter(|_| mode == ReadMode::CommitWait).unwrap_or(0);
@@ -162,9 +169,10 @@ impl Raft {
         }
     }
 
-    async fn probe_clock(&self, voter: MemberId) -> Option<(MemberId, Probe)> {
+    async fn probe_clock(self, voter: MemberId) -> Option<(MemberId, Probe)> {
         let sent = self.clock_reading();
-        let reply = self.ask(voter, Request::ClockProbe(ClockProbe::default())).await?;
+        let reply =
+            self.raft.links().ask(voter, Request::ClockProbe(ClockProbe::default())).await?;
         let Reply::ClockProbe(remote) = reply else { return None };
         Some((voter, Probe { sent, remote, received: self.clock_reading() }))
     }

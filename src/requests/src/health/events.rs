@@ -111,7 +111,7 @@ impl EventLog {
     fn cause_of_loss(&self, tracker: &Tracker, old: MemberId, old_term: u64) -> String {
         let name = self.name(old);
         let peer = tracker.peers().get(&old);
-        if self.raft.transferred_term() == old_term {
+        if self.raft.transfers().transferred_term() == old_term {
             let condition = peer.map_or(Some(tracker.state().condition), Peer::condition);
             return match condition.filter(|condition| condition.is_degraded()) {
                 Some(condition) => format!("leadership transfer: {name} {}", condition.describe()),

@@ -166,7 +166,7 @@ impl Lessor {
     pub async fn renew_all(&self, ids: &[i64]) -> Option<Vec<i64>> {
         // A deposed leader must not give a lease more time than the new one does.
         let start = Instant::now().into_std();
-        let index = self.raft.read_index(None).await.ok()?;
+        let index = self.raft.reads().read_index(None).await.ok()?;
         let applied = self.raft.applied();
         if applied.index() < index {
             // A lease must not expire while its renewal waits.
@@ -207,7 +207,7 @@ impl Lessor {
     /// Confirms leadership and applies all acknowledged entries, since a follower may have applied
     /// a grant first. Returns `None` on failure.
     async fn catch_up(&self) -> Option<()> {
-        let index = self.raft.read_index(None).await.ok()?;
+        let index = self.raft.reads().read_index(None).await.ok()?;
         self.raft.applied().wait(index).await.ok()
     }
 
@@ -246,7 +246,7 @@ impl Lessor {
         let requests = due.iter().map(|id| LeaseRevokeRequest { id: id.get() });
         let revocations = requests.map(Operation::LeaseRevoke).map(encode);
         // Never forwarded: a member that has lost leadership must not revoke.
-        let outcomes = self.raft.propose(revocations.collect(), Vec::new()).await;
+        let outcomes = self.raft.proposals().propose(revocations.collect(), Vec::new()).await;
         let rejected = due.iter().zip(&outcomes);
         let rejected = rejected.filter(|(_, res)| **res == Err(ProposeError::NotLeader));
         self.revert(rejected.map(|(id, _)| *id), ExpiryQueue::abort_revoke);
@@ -265,7 +265,7 @@ impl Lessor {
             |(id, ttl): &(LeaseId, i64)| LeaseCheckpoint { id: id.get(), remaining_ttl: *ttl };
         let checkpoints = batch.iter().map(checkpoint).collect();
         let command = encode(Operation::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }));
-        let committed = self.raft.commit(term, command).await;
+        let committed = self.raft.proposals().commit(term, command).await;
         match committed {
             Ok(index) => {
                 // Commit suffices: the next leader applies the entry before it starts its timers.

@@ -65,7 +65,9 @@ impl ProposalHandler {
             return ProposeReply { overloaded: true, ..Default::default() };
         }
         let _permit = self.admit(&propose).await;
-        propose_reply(self.raft.propose(propose.commands, traces(&propose.traces)).await)
+        propose_reply(
+            self.raft.proposals().propose(propose.commands, traces(&propose.traces)).await,
+        )
     }
 
     /// Proposes with fencing. Rejects the whole batch unless this member leads the requested term,
@@ -77,7 +79,7 @@ impl ProposalHandler {
         let propose = req.propose.unwrap_or_default();
         let _permit = self.admit(&propose).await;
         let count = u32::try_from(propose.commands.len()).unwrap_or(u32::MAX);
-        let needs_snapshot = req.applied.is_some() && req.applied < self.raft.purged();
+        let needs_snapshot = req.applied.is_some() && req.applied < self.raft.retention().purged();
         let conn_epoch = self.fence.get(from, req.epoch);
         let results = {
             let mut latest = conn_epoch.lock().await;
@@ -85,7 +87,10 @@ impl ProposalHandler {
                 return ProposeReply { refused: (0..count).collect(), ..Default::default() };
             }
             *latest = req.connection;
-            self.raft.submit_batched(req.term, propose.commands, traces(&propose.traces)).await
+            self.raft
+                .proposals()
+                .submit_batched(req.term, propose.commands, traces(&propose.traces))
+                .await
         };
         propose_reply(results.await)
     }

@@ -49,7 +49,7 @@ impl Placement {
         let cause = format!("{} {reason}", members.name(raft.id()));
         warn!(term, to = members.name(to), cause, "giving up leadership");
         METRICS.health.transfers.inc();
-        match raft.transfer_leader(to, raft.timing().election).await {
+        match raft.transfers().transfer_leader(to, raft.timing().election).await {
             Err(error) if raft.latest_term() == term => {
                 warn!(term, %error, "failed to transfer leadership");
                 false
