@@ -201,7 +201,7 @@ impl MigrationSupervisor {
         }
         let (report, link) = self.preflight(task).await?;
         let checked = match task.has_prefix() {
-            true => task.check_conflicts(&link).await,
+            true => task.prefix_sync().check_conflicts(&link).await,
             false => task.cutover().check_rollback(&link, force).await.map(|()| None),
         };
         let mut warnings = Vec::from_iter(match checked {
@@ -218,15 +218,15 @@ impl MigrationSupervisor {
             );
         }
         let mut steps = match task.has_prefix() {
-            true => steps::rollback_prefix(&report, task.source_lag(&link).await?),
+            true => steps::rollback_prefix(&report, task.prefix_sync().source_lag(&link).await?),
             false => steps::rollback(&report),
         };
-        let term_warning = task.term_warning(&link.head().await?);
+        let term_warning = task.cutover().term_warning(&link.head().await?);
         if !dry_run {
             let outcome = match task.has_prefix() {
-                true => task.roll_back_prefix(&link, force).await?,
+                true => task.prefix_sync().roll_back_prefix(&link, force).await?,
                 false => {
-                    task.push_users(&link, force).await?;
+                    task.user_sync().push_users(&link, force).await?;
                     task.cutover().roll_back(&link).await?
                 }
             };
@@ -247,7 +247,7 @@ impl MigrationSupervisor {
         let task = self.sync_task(name);
         let drain = Forwarded { version: 0, after: i64::MAX, wants_renewals: false };
         if let Some(task) = task.as_ref().filter(|task| task.has_prefix() && !req.force)
-            && task.drain_members(drain, DELETE_TIMEOUT).await.forwards
+            && task.conflict_monitor().drain_members(drain, DELETE_TIMEOUT).await.forwards
         {
             return Err(MigrationError::StillForwarding(name.clone()));
         }
@@ -255,7 +255,7 @@ impl MigrationSupervisor {
             (Stage::Following, Some(task)) => check_detach(task, req.force).await?,
             (Stage::Moved, Some(task)) if !task.has_prefix() => {
                 // Best effort: an unreachable source stays consistent at an earlier revision.
-                let _ = task.wait_synced(task.head(), DELETE_TIMEOUT).await;
+                let _ = task.reverse().wait_synced(task.head(), DELETE_TIMEOUT).await;
                 false
             }
             _ => standby.leaves_raised,
@@ -269,18 +269,18 @@ impl MigrationSupervisor {
             return self.respond(name, steps, warnings).await;
         }
         if let (Stage::Following, Some(task)) = (standby.stage(), &task) {
-            task.reset_ttls().await?;
+            task.lease_sync().reset_ttls().await?;
         }
         let compacted = match task.as_ref().filter(|_| standby.stage() != Stage::Copying) {
-            Some(task) => task.may_have_compaction_key().await.then_some(task),
+            Some(task) => task.prefix_sync().may_have_compaction_key().await.then_some(task),
             None => None,
         };
         self.disconnect(name, &standby, leaves_raised).await?;
         if let Some(task) = compacted {
-            task.put_compaction_key().await?;
+            task.prefix_sync().put_compaction_key().await?;
         }
         if let Some(task) = task {
-            warnings.extend(task.remove_migration_user().await);
+            warnings.extend(task.user_sync().remove_migration_user().await);
         }
         Ok(ClustersResponse { steps, warnings, ..ClustersResponse::default() })
     }
@@ -340,13 +340,13 @@ impl MigrationSupervisor {
         let report = self.fill_report(monitor.snapshot(), "").await?;
         let reason = Some(&report.reason).filter(|reason| !reason.is_empty());
         // A rollback checks conflicts itself.
-        let conflicts = task.conflicts();
+        let conflicts = task.conflict_monitor().conflicts();
         match reason.or(report.hindrances.iter().find(|b| !conflicts.contains(b))) {
             Some(blocker) => Err(MigrationError::Blocked(blocker.clone())),
             None if task.has_prefix() && !task.standby.stage().is_following() => {
                 Ok((report, task.source.link_to(&self.connections().source_ids()).await?))
             }
-            None => Ok((report, task.verified_link().await?)),
+            None => Ok((report, task.verifier().verified_link().await?)),
         }
     }
 
@@ -386,7 +386,11 @@ async fn check_detach(task: &SyncTask, force: bool) -> Result<bool, MigrationErr
         }
         // Fails fast if the source is down.
         task.source.link().await?.head().await?;
-        task.wait_revision(task.verified_link().await?.head().await?.revision, CATCH_UP_MAX).await
+        task.wait_revision(
+            task.verifier().verified_link().await?.head().await?.revision,
+            CATCH_UP_MAX,
+        )
+        .await
     };
     let catch_up = timeout(CATCH_UP_MAX, catch_up).await;
     match catch_up.unwrap_or_else(|_| Err(task.lag_error("this standby", CATCH_UP_MAX))) {
@@ -397,7 +401,7 @@ async fn check_detach(task: &SyncTask, force: bool) -> Result<bool, MigrationErr
     }
     let after = task.progress.borrow().revision_ago(IN_USE_WINDOW).unwrap_or(task.standby.moved_at);
     let drain = Forwarded { version: 0, after, wants_renewals: false };
-    match task.drain_members(drain, DELETE_TIMEOUT).await.revisions.is_empty() {
+    match task.conflict_monitor().drain_members(drain, DELETE_TIMEOUT).await.revisions.is_empty() {
         true => Ok(false),
         false => Err(MigrationError::InUse(task.standby.name.clone())),
     }

@@ -104,8 +104,15 @@ impl MigrationDeps {
 }
 
 /// Moves the writes from one side to the other.
+#[derive(Clone, Copy)]
 pub(crate) struct Cutover<'a> {
-    task: &'a SyncTask,
+    pub(crate) task: &'a SyncTask,
+}
+
+impl SyncTask {
+    pub(crate) fn cutover(&self) -> Cutover<'_> {
+        Cutover { task: self }
+    }
 }
 
 impl Cutover<'_> {
@@ -117,21 +124,21 @@ impl Cutover<'_> {
         quiet: Duration,
     ) -> Result<i64, MigrationError> {
         let header = link.head().await?;
-        self.task.reach_term(&header).await?;
+        self.reach_term(&header).await?;
         self.task.wait_revision(header.revision, CATCH_UP_MAX).await?;
         self.verify_in_sync(link).await?;
-        if self.task.has_same_users(link).await? != Some(true) {
-            self.task.copy_users(link).await?;
+        if self.task.user_sync().has_same_users(link).await? != Some(true) {
+            self.task.user_sync().copy_users(link).await?;
         }
-        self.task.check_value_sizes().await?;
-        let after = self.task.revision_ago(quiet).await?;
+        self.task.limit_check().check_value_sizes().await?;
+        let after = self.task.conflict_monitor().revision_ago(quiet).await?;
         let last = self.task.head();
         let req = Forwarded { version: 0, after, wants_renewals: false };
-        let forwarded = self.task.drain_members(req, DRAIN_MAX).await;
+        let forwarded = self.task.conflict_monitor().drain_members(req, DRAIN_MAX).await;
         let leases = link.leases().await?.into_iter().collect();
-        self.task.check_compacted(after, &forwarded, quiet).await?;
-        self.task.check_direct_writes((after, last), forwarded, leases).await?;
-        self.task.check_renewals(link, quiet).await?;
+        self.task.conflict_monitor().check_compacted(after, &forwarded, quiet).await?;
+        self.task.conflict_monitor().check_direct_writes((after, last), forwarded, leases).await?;
+        self.task.conflict_monitor().check_renewals(link, quiet).await?;
         Ok(last)
     }
 
@@ -143,17 +150,21 @@ impl Cutover<'_> {
     ) -> Result<CutoverResult, MigrationError> {
         let sync = |version| async move {
             let req = Forwarded { version, after: checked, wants_renewals: false };
-            let forwarded = self.task.drain_members(req, DRAIN_MAX).await;
+            let forwarded = self.task.conflict_monitor().drain_members(req, DRAIN_MAX).await;
             let (last, leases) = loop {
                 let before = link.head().await?.revision;
-                let leases =
-                    self.task.diff_final_leases(link, forwarded.unreachable.is_none()).await?;
-                let (last, users) = tokio::join!(link.head(), self.task.has_same_users(link));
+                let leases = self
+                    .task
+                    .lease_sync()
+                    .diff_final_leases(link, forwarded.unreachable.is_none())
+                    .await?;
+                let (last, users) =
+                    tokio::join!(link.head(), self.task.user_sync().has_same_users(link));
                 if users? == Some(false) {
                     return Err(MigrationError::UsersChanging);
                 }
                 let last = last?;
-                self.task.check_term(&last)?;
+                self.check_term(&last)?;
                 match (last.revision, leases) {
                     (last, Some(leases)) if last == before || self.task.has_prefix() => {
                         break (last, leases);
@@ -162,11 +173,14 @@ impl Cutover<'_> {
                 }
             };
             self.task.wait_revision(last, FENCE_MAX).await?;
-            self.task.check_direct_writes((checked, last), forwarded, leases.ids.clone()).await?;
-            self.task.apply_leases(leases).await?;
+            self.task
+                .conflict_monitor()
+                .check_direct_writes((checked, last), forwarded, leases.ids.clone())
+                .await?;
+            self.task.lease_sync().apply_leases(leases).await?;
             Ok(last)
         };
-        self.task.with_fence((Stage::Fenced, Stage::Moved), FENCE_MAX, sync).await
+        self.with_fence((Stage::Fenced, Stage::Moved), FENCE_MAX, sync).await
     }
 
     /// Runs the slow checks for a rollback.
@@ -175,13 +189,13 @@ impl Cutover<'_> {
         link: &Link,
         force: bool,
     ) -> Result<(), MigrationError> {
-        self.task.wait_synced(self.task.head(), CATCH_UP_MAX).await?;
+        self.task.reverse().wait_synced(self.task.head(), CATCH_UP_MAX).await?;
         if !force {
-            self.task.check_lease_ttls(link).await?;
+            self.task.lease_sync().check_lease_ttls(link).await?;
         }
         self.verify_in_sync(link).await?;
         // Must be last, because the caller ignores its conflict error under `force`.
-        self.task.push_users(link, false).await
+        self.task.user_sync().push_users(link, false).await
     }
 
     pub(super) async fn roll_back(&self, link: &Link) -> Result<CutoverResult, MigrationError> {
@@ -210,61 +224,58 @@ impl Cutover<'_> {
             let (view, _) = self.task.state(Freshness::Any).await?;
             let (last, users) = (view.keys().revision().get(), view.auth()?);
             drop(view);
-            if !self.task.is_auth_pushed(users) {
+            if !self.task.user_sync().is_auth_pushed(users) {
                 return Err(MigrationError::UsersChanging);
             }
-            self.task.wait_synced(last, catch_up).await?;
+            self.task.reverse().wait_synced(last, catch_up).await?;
             link.head().await?;
             let remote = link.leases().await?;
             // A client may have been granted a full TTL just before the fence.
             link.renew(remote.clone()).await?;
-            self.task.push_leases(link, remote).await?;
-            self.task.push_compaction(link, last).await?;
+            self.task.lease_sync().push_leases(link, remote).await?;
+            self.task.reverse().push_compaction(link, last).await?;
             match link.head().await?.revision == last {
                 true => Ok(last),
                 false => Err(MigrationError::Inconclusive),
             }
         };
-        self.task.with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
+        self.with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
     }
 
     async fn verify_in_sync(&self, link: &Link) -> Result<(), MigrationError> {
         for _ in 0..COMPARISONS_MAX {
             if !self.task.standby.stage().is_following() {
                 let confirmed = self.task.progress.borrow().reverse.confirmed;
-                self.task.push_compaction(link, confirmed).await?;
+                self.task.reverse().push_compaction(link, confirmed).await?;
             }
-            if self.task.compare(link, None).await? == Verdict::Same {
+            if self.task.comparer().compare(link, None).await? == Verdict::Same {
                 return Ok(());
             }
         }
         Err(MigrationError::Inconclusive)
-    }
-}
-
-impl SyncTask {
-    pub(crate) fn cutover(&self) -> Cutover<'_> {
-        Cutover { task: self }
     }
 
     /// Raises `fence`, runs `sync` and moves to stage `to`. `sync` receives the fence's stage
     /// version and returns the last revision of both sides. On failure, the supervisor lifts the
     /// fence.
     pub(super) async fn with_fence<F: Future<Output = Result<i64, MigrationError>>>(
-        &self,
+        self,
         (fence, to): (Stage, Stage),
         limit: Duration,
         sync: impl FnOnce(u64) -> F,
     ) -> Result<CutoverResult, MigrationError> {
         let start = Instant::now();
-        let version = self.state(Freshness::Any).await?.1.version;
-        self.deps.set_stage(StageSet { version, to: fence.into(), ..Default::default() }).await?;
-        let version = self.state(Freshness::Any).await?.1.version;
+        let version = self.task.state(Freshness::Any).await?.1.version;
+        self.task
+            .deps
+            .set_stage(StageSet { version, to: fence.into(), ..Default::default() })
+            .await?;
+        let version = self.task.state(Freshness::Any).await?.1.version;
         let revision = timeout(limit, Box::pin(sync(version))).await;
         let revision = revision.map_err(|_| MigrationError::FenceTimeout(limit))??;
         let set = StageSet { version, to: to.into(), revision, leaves_raised: false };
-        self.deps.set_stage(set).await?;
-        let (name, waited) = (&self.standby.name, start.elapsed());
+        self.task.deps.set_stage(set).await?;
+        let (name, waited) = (&self.task.standby.name, start.elapsed());
         match to {
             Stage::Moved => info!(name, revision, ?waited, "cut over from source cluster"),
             _ => info!(name, revision, ?waited, "rolled back to source cluster"),

@@ -43,45 +43,53 @@ struct Comparison {
     shared_rev: i64,
 }
 
-impl SyncTask {
-    pub(super) fn has_prefix(&self) -> bool {
-        !self.standby.prefix.is_empty()
-    }
+/// Syncs and rolls back a migration of one prefix.
+#[derive(Clone, Copy)]
+pub(crate) struct PrefixSync<'a> {
+    pub(crate) task: &'a SyncTask,
+}
 
+impl SyncTask {
+    pub(crate) fn prefix_sync(&self) -> PrefixSync<'_> {
+        PrefixSync { task: self }
+    }
+}
+
+impl PrefixSync<'_> {
     /// Runs after cutover. Mirrors the source's users, and on each source compaction compacts up to
     /// the local revision at the previous one.
-    pub(super) async fn run_after_prefix_cutover(&self) -> Result<Infallible, MigrationError> {
-        let ids = self.deps.connections.borrow().source_ids();
-        let link = self.source.link_to(&ids).await?;
+    pub(super) async fn run_after_prefix_cutover(self) -> Result<Infallible, MigrationError> {
+        let ids = self.task.deps.connections.borrow().source_ids();
+        let link = self.task.source.link_to(&ids).await?;
         tokio::select! {
             result = self.follow_metadata(&link) => result,
             result = self.conflict_loop(&link) => result,
         }
     }
 
-    async fn follow_metadata(&self, link: &Link) -> Result<Infallible, MigrationError> {
+    async fn follow_metadata(self, link: &Link) -> Result<Infallible, MigrationError> {
         let (mut compact, mut prev_head) = (link.compact_rev_above(1).await?.unwrap_or(1), None);
         loop {
             link.check_usable()?;
-            if self.has_same_users(link).await? == Some(false) {
-                if self.has_older_users(link).await? {
+            if self.task.user_sync().has_same_users(link).await? == Some(false) {
+                if self.task.user_sync().has_older_users(link).await? {
                     let reason =
                         "the source has reverted to older users and roles, which are not copied";
                     return Err(MigrationError::Blocked(reason.to_owned()));
                 }
-                self.copy_users(link).await?;
+                self.task.user_sync().copy_users(link).await?;
             }
             if let Some(higher) = link.compact_rev_above(compact).await? {
                 compact = higher;
-                if let Some(revision) = prev_head.replace(self.head()) {
+                if let Some(revision) = prev_head.replace(self.task.head()) {
                     let compaction = CompactionRequest { revision, physical: false };
-                    match self.deps.proposer.propose(&Caller::default(), compaction).await {
+                    match self.task.deps.proposer.propose(&Caller::default(), compaction).await {
                         Ok(_) | Err(Error::Rejected(Rejection::Compacted(_))) => {}
                         Err(error) => return Err(error.into()),
                     }
                 }
             }
-            self.clear_error();
+            self.task.clear_error();
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -89,7 +97,7 @@ impl SyncTask {
     /// Compares the migrated keys by reading both sides. Used where HashKV cannot be: for a prefix,
     /// or if the compact revisions differ.
     pub(super) async fn compare_keys(
-        &self,
+        self,
         link: &Link,
         at: i64,
     ) -> Result<Verdict, MigrationError> {
@@ -108,18 +116,18 @@ impl SyncTask {
     /// Returns the sorted keys that differ or exist on only one side, or `None` if either side has
     /// compacted the requested revision.
     async fn diff_keys(
-        &self,
+        self,
         link: &Link,
         params: Comparison,
     ) -> Result<Option<Vec<Bytes>>, MigrationError> {
-        let (key, range_end) = match self.has_prefix() {
-            true => bounds(&self.standby.prefix),
+        let (key, range_end) = match self.task.has_prefix() {
+            true => bounds(&self.task.standby.prefix),
             false => ("\0".into(), "\0".into()),
         };
         let (mut page, mut diff) = (RangeRequest { key, range_end, ..params.page }, Vec::new());
         loop {
             let at = |revision| RangeRequest { revision, serializable: true, ..page.clone() };
-            let (view, req) = (self.state(Freshness::Any).await?.0, at(params.local_rev));
+            let (view, req) = (self.task.state(Freshness::Any).await?.0, at(params.local_rev));
             let local = off_thread(move || view.keys().range(&req));
             let (local, remote) = match tokio::join!(local, link.call(at(params.source_rev))) {
                 (Err(mvcc::Error::Compacted(_)), _) => return Ok(None),
@@ -142,18 +150,18 @@ impl SyncTask {
 
     /// Returns whether the source may hold the Kubernetes compaction key. API servers crash if it
     /// later disappears.
-    pub(super) async fn may_have_compaction_key(&self) -> bool {
+    pub(super) async fn may_have_compaction_key(self) -> bool {
         let read = RangeRequest { key: COMPACTION_KEY.into(), ..RangeRequest::default() };
-        let resp = async { self.source.link().await?.call(read).await };
-        self.has_prefix() && !resp.await.is_ok_and(|resp| resp.count == 0)
+        let resp = async { self.task.source.link().await?.call(read).await };
+        self.task.has_prefix() && !resp.await.is_ok_and(|resp| resp.count == 0)
     }
 
     /// Creates the compaction key in a newly independent cluster, with the value for "never
     /// compacted".
-    pub(super) async fn put_compaction_key(&self) -> Result<(), MigrationError> {
+    pub(super) async fn put_compaction_key(self) -> Result<(), MigrationError> {
         let put =
             PutRequest { key: COMPACTION_KEY.into(), value: "0".into(), ..Default::default() };
-        Ok(self.deps.proposer.command(Operation::Put(put)).await.map(drop)?)
+        Ok(self.task.deps.proposer.command(Operation::Put(put)).await.map(drop)?)
     }
 }
 

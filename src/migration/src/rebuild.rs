@@ -94,7 +94,10 @@ impl Rebuilder<'_> {
             let (name, reason) =
                 (&self.task.standby.name, connections.borrow().standby.divergence.clone());
             let has_writes = self.task.progress.borrow().late.writes.is_some();
-            if reason.is_empty() || has_writes || self.task.assess_loss().await.is_some() {
+            if reason.is_empty()
+                || has_writes
+                || self.task.conflict_monitor().assess_loss().await.is_some()
+            {
                 continue;
             }
             warn!(name, reason, "rebuilding source cluster");
@@ -137,7 +140,7 @@ impl Rebuilder<'_> {
         command.env("ORRERY_SOURCE_ENDPOINTS", urls.join(","));
         let outcome = match self.task.deps.exporter.save_as(file.clone()).await {
             // Recheck for direct writes, since saving can take minutes.
-            Ok(()) => match self.task.assess_loss().await {
+            Ok(()) => match self.task.conflict_monitor().assess_loss().await {
                 None => run(command, dir).await,
                 Some(loss) => Err(io::Error::other(loss)),
             },

@@ -47,8 +47,15 @@ struct RoundResult {
 }
 
 /// Replicates local revisions to the source after the cutover.
+#[derive(Clone, Copy)]
 pub(crate) struct ReverseSync<'a> {
     pub(crate) task: &'a SyncTask,
+}
+
+impl SyncTask {
+    pub(crate) fn reverse(&self) -> ReverseSync<'_> {
+        ReverseSync { task: self }
+    }
 }
 
 impl ReverseSync<'_> {
@@ -62,7 +69,7 @@ impl ReverseSync<'_> {
         check_syncable(&view, header.revision)?;
         drop(view);
         if !link.is_verified() || header.revision != standby.moved_at {
-            Box::pin(self.task.verify_after_cutover(&link, &header, &standby)).await?;
+            Box::pin(self.task.verifier().verify_after_cutover(&link, &header, &standby)).await?;
         }
         self.task.progress.send_modify(|p| (p.late.writes, p.late.is_checked) = (None, false));
         self.record_synced(header.revision);
@@ -70,8 +77,8 @@ impl ReverseSync<'_> {
         tokio::select! {
             result = self.sync_loop(&link, header.revision) => result,
             result = self.push_loop(&link) => result,
-            result = self.task.compare_loop(&link) => result,
-            result = self.task.position_loop(&link) => result,
+            result = self.task.comparer().compare_loop(&link) => result,
+            result = self.task.recorder().position_loop(&link) => result,
         }
     }
 
@@ -92,7 +99,7 @@ impl ReverseSync<'_> {
             check_syncable(&view, done)?;
             let build = move || no_yield_if(true, || txns::next_round(&view, done, pacer));
             let round = off_thread(build).await?;
-            self.task.fence_in_doubt(link, &round.deleted, done).await?;
+            self.fence_in_doubt(link, &round.deleted, done).await?;
             let sent = round.chains.len();
             let calls = round
                 .chains
@@ -140,51 +147,51 @@ impl ReverseSync<'_> {
         loop {
             link.check_usable()?;
             let (at, revision) = (Instant::now(), link.head().await?.revision);
-            self.task.record_poll(at, revision);
+            self.task.follower().record_poll(at, revision);
             let (view, _) = self.task.state(Freshness::Linearizable).await?;
             check_syncable(&view, revision)?;
             drop(view);
             // Never compact beyond the synced revision, which would hide direct writes.
             let confirmed = self.task.progress.borrow().reverse.confirmed;
-            self.task.push_compaction(link, confirmed).await?;
+            self.push_compaction(link, confirmed).await?;
             // Not fatal for revision sync. A rollback retries and reports the error.
-            if let Err(err) = self.task.push_users(link, false).await {
+            if let Err(err) = self.task.user_sync().push_users(link, false).await {
                 debug!(trouble = %err, "failed to push users to source cluster");
             }
             sleep(POLL_INTERVAL).await;
         }
     }
-}
 
-impl SyncTask {
     /// Compacts the source to the local compact revision, unless that is above `revision`.
     pub(super) async fn push_compaction(
-        &self,
+        self,
         link: &Link,
         revision: i64,
     ) -> Result<(), MigrationError> {
         let compact =
-            self.state(Freshness::Any).await?.0.keys().compact_rev().map_or(0, Revision::get);
-        if compact <= self.progress.borrow().reverse.pushed_compact || compact > revision {
+            self.task.state(Freshness::Any).await?.0.keys().compact_rev().map_or(0, Revision::get);
+        if compact <= self.task.progress.borrow().reverse.pushed_compact || compact > revision {
             return Ok(());
         }
         match link.call(CompactionRequest { revision: compact, physical: false }).await {
             Err(error) if !error.is_compacted() => return Err(error.into()),
-            Ok(_) | Err(_) => self.progress.send_modify(|p| p.reverse.pushed_compact = compact),
+            Ok(_) | Err(_) => {
+                self.task.progress.send_modify(|p| p.reverse.pushed_compact = compact)
+            }
         }
         Ok(())
     }
 
     /// Waits until `revision` is synced to the source.
     pub(super) async fn wait_synced(
-        &self,
+        self,
         revision: i64,
         limit: Duration,
     ) -> Result<(), MigrationError> {
-        let mut progress = self.progress.subscribe();
+        let mut progress = self.task.progress.subscribe();
         let synced =
             async { progress.wait_for(|p| p.reverse.synced >= Some(revision)).await.is_ok() };
-        timeout(limit, synced).await.map(drop).map_err(|_| self.lag_error("the source", limit))
+        timeout(limit, synced).await.map(drop).map_err(|_| self.task.lag_error("the source", limit))
     }
 }
 

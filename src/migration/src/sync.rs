@@ -20,11 +20,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{
-    MigrationDeps, error::MigrationError, progress::Progress, rebuild::Rebuilder,
-    reverse_sync::ReverseSync,
-};
-use follow::Follower;
+use super::{MigrationDeps, error::MigrationError, progress::Progress, rebuild::Rebuilder};
 use orrery_concurrency::{panics::contain, watch};
 use orrery_proto::{
     command::command::Operation,
@@ -52,6 +48,9 @@ const RETRY_DIVERGED: Duration = Duration::from_secs(1);
 const DISCARD_BATCH: u32 = 5000;
 
 /// Keeps the local cluster and the source in sync. Cheap to clone.
+///
+/// It runs the phase that the stage calls for, and has the state that all phases share. Each phase
+/// or subject is a type that borrows it, such as [`follow::Follower`] and [`leases::LeaseSync`].
 #[derive(Clone)]
 pub(super) struct SyncTask {
     pub(super) deps: Arc<MigrationDeps>,
@@ -100,15 +99,17 @@ impl SyncTask {
             }
             stage if stage.is_following() => {
                 let _guard = ClockGuard(&self.deps);
-                let follower = Follower { task: self };
+                let follower = self.follower();
                 self.retry_forever(|| follower.follow()).await;
             }
-            _ if self.has_prefix() => self.retry_forever(|| self.run_after_prefix_cutover()).await,
+            _ if self.has_prefix() => {
+                self.retry_forever(|| self.prefix_sync().run_after_prefix_cutover()).await
+            }
             _ => {
-                let reverse = ReverseSync { task: self };
+                let reverse = self.reverse();
                 let rebuilder = Rebuilder { task: self };
                 let sync = self.retry_forever(|| reverse.reverse_sync());
-                tokio::join!(sync, self.hold_leases(), rebuilder.rebuild_loop());
+                tokio::join!(sync, self.lease_sync().hold_leases(), rebuilder.rebuild_loop());
             }
         }
     }
@@ -173,7 +174,7 @@ impl SyncTask {
             && !self.standby.stage().is_following()
             && !self.has_prefix()
         {
-            self.assess_loss().await;
+            self.conflict_monitor().assess_loss().await;
         }
         self.progress.send_modify(|progress| {
             if progress.error != text {
@@ -220,6 +221,10 @@ impl SyncTask {
             return Err(StandbyError::StageChanged.into());
         }
         Ok((view, standby))
+    }
+
+    pub(super) fn has_prefix(&self) -> bool {
+        !self.standby.prefix.is_empty()
     }
 
     pub(super) fn head(&self) -> i64 {

@@ -6,19 +6,23 @@
 
 use tracing::info;
 
-use crate::{error::MigrationError, sync::SyncTask};
+use super::Cutover;
+use crate::error::MigrationError;
 use orrery_proto::etcdserverpb::ResponseHeader;
 use orrery_requests::uncancelled;
 
-impl SyncTask {
+impl Cutover<'_> {
     /// Triggers an election if needed to reach the term in the source's `header`.
     ///
     /// # Errors
     /// Fails if the local term is still lower.
-    pub(crate) async fn reach_term(&self, header: &ResponseHeader) -> Result<(), MigrationError> {
+    pub(crate) async fn reach_term(self, header: &ResponseHeader) -> Result<(), MigrationError> {
         if self.check_term(header).is_err() {
-            let (raft, term) = (self.deps.raft.clone(), header.raft_term);
-            info!(name = self.standby.name, term, "holding an election to reach the source's term");
+            let (raft, term) = (self.task.deps.raft.clone(), header.raft_term);
+            info!(
+                name = self.task.standby.name,
+                term, "holding an election to reach the source's term"
+            );
             // The election drops this task, because the member briefly loses leadership.
             uncancelled(async move { raft.elections().raise_term(term).await }).await;
         }
@@ -27,7 +31,7 @@ impl SyncTask {
 
     /// # Errors
     /// Fails if a client moving from the source to this cluster would see the term decrease.
-    pub(crate) fn check_term(&self, header: &ResponseHeader) -> Result<(), MigrationError> {
+    pub(crate) fn check_term(self, header: &ResponseHeader) -> Result<(), MigrationError> {
         match self.comparable_term(header) {
             Some(local) if local < header.raft_term => Err(MigrationError::Term(header.raft_term)),
             Some(_) | None => Ok(()),
@@ -36,8 +40,8 @@ impl SyncTask {
 
     /// Returns a warning if a client moving back to the source would see the term decrease. etcd's
     /// API cannot raise the term.
-    pub(crate) fn term_warning(&self, header: &ResponseHeader) -> Option<String> {
-        let (name, remote) = (&self.standby.name, header.raft_term);
+    pub(crate) fn term_warning(self, header: &ResponseHeader) -> Option<String> {
+        let (name, remote) = (&self.task.standby.name, header.raft_term);
         let local = self.comparable_term(header).filter(|local| *local > remote)?;
         Some(format!(
             "{name} has the same cluster id and a lower term, {remote} against {local}. Restart \
@@ -46,8 +50,8 @@ impl SyncTask {
     }
 
     /// Returns the local term if `header` has this cluster's ID.
-    fn comparable_term(&self, header: &ResponseHeader) -> Option<u64> {
-        let is_same = header.cluster_id == self.deps.identity.cluster.0;
-        is_same.then(|| self.deps.raft.leadership().borrow().term)
+    fn comparable_term(self, header: &ResponseHeader) -> Option<u64> {
+        let is_same = header.cluster_id == self.task.deps.identity.cluster.0;
+        is_same.then(|| self.task.deps.raft.leadership().borrow().term)
     }
 }

@@ -7,7 +7,8 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use super::late_writes::{LISTED_KEYS_MAX, format_keys};
-use crate::{error::MigrationError, sync::SyncTask};
+use super::report::ConflictMonitor;
+use crate::error::MigrationError;
 use orrery_proto::{etcdserverpb::LeaseTimeToLiveResponse, peer::Forwarded};
 use orrery_requests::Freshness;
 use orrery_source_client::Link;
@@ -96,11 +97,11 @@ fn after(start: Instant, secs: i64) -> Instant {
     start + Duration::from_secs(secs.clamp(0, SECS_MAX).unsigned_abs())
 }
 
-impl SyncTask {
+impl ConflictMonitor<'_> {
     /// Calls `f` on the renewal tracker without notifying progress watchers.
-    pub(crate) fn renewals<T: Default>(&self, f: impl FnOnce(&mut RenewalTracker) -> T) -> T {
+    pub(crate) fn renewals<T: Default>(self, f: impl FnOnce(&mut RenewalTracker) -> T) -> T {
         let mut result = T::default();
-        self.progress.send_if_modified(|progress| {
+        self.task.progress.send_if_modified(|progress| {
             result = f(&mut progress.follow.renewals);
             false
         });
@@ -109,7 +110,7 @@ impl SyncTask {
 
     /// Fails if a lease with keys was renewed directly on the source within `quiet`.
     pub(crate) async fn check_renewals(
-        &self,
+        self,
         link: &Link,
         quiet: Duration,
     ) -> Result<(), MigrationError> {
@@ -119,9 +120,9 @@ impl SyncTask {
         let start = Instant::now();
         if !self.renewals(|t| t.is_current()) {
             let all = stream::iter(link.leases().await?);
-            if !self.observe(link, all.clone().boxed()).await?.is_empty() {
+            if !self.task.lease_sync().observe(link, all.clone().boxed()).await?.is_empty() {
                 sleep(WINDOW.min(quiet)).await;
-                self.observe(link, all.boxed()).await?;
+                self.task.lease_sync().observe(link, all.boxed()).await?;
             }
         }
         let mut ids = self.renewals(|t| t.renewed_within(quiet + start.elapsed()));
@@ -141,17 +142,17 @@ impl SyncTask {
     /// Returns a message that identifies leases by their keys, or `None` if they have no local
     /// keys.
     pub(crate) async fn describe_renewals(
-        &self,
+        self,
         ids: Vec<i64>,
     ) -> Result<Option<String>, MigrationError> {
-        let (view, mut keys) = (self.deps.reader.view(Freshness::Any).await?, Vec::new());
+        let (view, mut keys) = (self.task.deps.reader.view(Freshness::Any).await?, Vec::new());
         for id in ids.into_iter().filter_map(LeaseId::from_wire) {
             if keys.len() <= LISTED_KEYS_MAX {
                 keys.extend(view.lease_keys(id)?.into_iter().next());
             }
         }
         keys.sort();
-        let name = &self.standby.name;
+        let name = &self.task.standby.name;
         Ok((!keys.is_empty()).then(|| {
             format!("clients renew leases at {name} directly, those of {}", format_keys(&keys))
         }))

@@ -9,10 +9,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::{
-    error::MigrationError,
-    sync::{SyncTask, follow::POLL_HISTORY},
-};
+use super::report::ConflictMonitor;
+use crate::{error::MigrationError, sync::follow::POLL_HISTORY};
 use orrery_proto::{mvccpb::KeyValue, peer::Forwarded};
 use orrery_requests::{Freshness, peer_rpc::request};
 use orrery_state_machine::View;
@@ -54,11 +52,16 @@ struct DirectWrites {
     keys: BTreeMap<Bytes, usize>,
 }
 
-impl SyncTask {
+impl ConflictMonitor<'_> {
     /// Returns the source's revision as of `age` ago, waiting until polling covers that period.
-    pub(crate) async fn revision_ago(&self, age: Duration) -> Result<i64, MigrationError> {
-        let observed =
-            self.progress.borrow().polls.front().map_or(Duration::ZERO, |(at, _)| at.elapsed());
+    pub(crate) async fn revision_ago(self, age: Duration) -> Result<i64, MigrationError> {
+        let observed = self
+            .task
+            .progress
+            .borrow()
+            .polls
+            .front()
+            .map_or(Duration::ZERO, |(at, _)| at.elapsed());
         if age > POLL_HISTORY {
             return Err(MigrationError::QuietUnverified("it must be an hour at most".to_owned()));
         }
@@ -67,7 +70,7 @@ impl SyncTask {
                 format!("this leader has followed the source for only {} s", observed.as_secs());
             return Err(MigrationError::QuietUnverified(reason));
         }
-        let mut progress = self.progress.subscribe();
+        let mut progress = self.task.progress.subscribe();
         let wait = async {
             loop {
                 if let Some(revision) = progress.borrow_and_update().revision_ago(age) {
@@ -78,19 +81,19 @@ impl SyncTask {
             }
         };
         let limit = age.min(QUIET_WAIT_MAX) + Duration::from_secs(5);
-        timeout(limit, wait).await.map_err(|_| self.lag_error("this standby", limit))
+        timeout(limit, wait).await.map_err(|_| self.task.lag_error("this standby", limit))
     }
 
     /// Collects the forwarded requests from all members. Each drains its in-flight writes first.
-    pub(crate) async fn drain_members(&self, req: Forwarded, limit: Duration) -> ForwardedRequests {
-        let members = self.deps.members.borrow().clone();
+    pub(crate) async fn drain_members(self, req: Forwarded, limit: Duration) -> ForwardedRequests {
+        let members = self.task.deps.members.borrow().clone();
         let serves = |id: MemberId| members.role(id) != Role::Witness;
         let rows = members.rows.iter().filter(|row| row.incarnation.is_some());
         let rows: Vec<_> = rows.filter(|row| serves(MemberId(row.member.id))).collect();
         let call = |id| async move {
-            match id == self.deps.identity.member {
-                true => timeout(limit, self.deps.router.drain(req)).await.ok().flatten(),
-                false => request::call(self.deps.raft.peers(), id, req, limit).await.ok(),
+            match id == self.task.deps.identity.member {
+                true => timeout(limit, self.task.deps.router.drain(req)).await.ok().flatten(),
+                false => request::call(self.task.deps.raft.peers(), id, req, limit).await.ok(),
             }
         };
         let calls: Vec<_> = rows.iter().map(|row| call(MemberId(row.member.id))).collect();
@@ -117,13 +120,13 @@ impl SyncTask {
     /// Fails if a revision after `after` was not forwarded and is already compacted. Skipped for a
     /// short `quiet`, which targets continuous writers that later revisions reveal anyway.
     pub(crate) async fn check_compacted(
-        &self,
+        self,
         after: i64,
         forwarded: &ForwardedRequests,
         quiet: Duration,
     ) -> Result<(), MigrationError> {
         let compact =
-            self.state(Freshness::Any).await?.0.keys().compact_rev().map_or(0, Revision::get);
+            self.task.state(Freshness::Any).await?.0.keys().compact_rev().map_or(0, Revision::get);
         match (after + 1..=compact).find(|rev| !forwarded.revisions.contains(rev)) {
             Some(revision) if quiet > QUIET_WAIT_MAX => {
                 Err(MigrationError::QuietUnverified(format!(
@@ -137,12 +140,12 @@ impl SyncTask {
     /// Fails if a revision in `(after, last]` is neither forwarded nor a lease expiry. `leases` are
     /// the source's leases, listed after `last`.
     pub(crate) async fn check_direct_writes(
-        &self,
+        self,
         (after, last): (i64, i64),
         forwarded: ForwardedRequests,
         leases: HashSet<i64>,
     ) -> Result<(), MigrationError> {
-        let (view, _) = self.state(Freshness::Any).await?;
+        let (view, _) = self.task.state(Freshness::Any).await?;
         let ForwardedRequests { revisions, unreachable, .. } = forwarded;
         let scan =
             off_thread(move || DirectWrites::find(&view, (after, last), &revisions, &leases));
@@ -150,7 +153,7 @@ impl SyncTask {
             (DirectWrites { revisions: 0, .. }, _) => Ok(()),
             (_, Some(member)) => Err(MigrationError::MemberDown(member)),
             (writes, None) => {
-                Err(MigrationError::DirectWrites(writes.describe(&self.standby.name)))
+                Err(MigrationError::DirectWrites(writes.describe(&self.task.standby.name)))
             }
         }
     }

@@ -7,10 +7,8 @@ use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 
-use crate::{
-    error::MigrationError,
-    sync::{SyncTask, compare::Verdict},
-};
+use super::report::ConflictMonitor;
+use crate::{error::MigrationError, sync::compare::Verdict};
 use orrery_proto::{etcdserverpb::WatchCreateRequest, mvccpb::KeyValue};
 use orrery_requests::Freshness;
 use orrery_source_client::Link;
@@ -21,23 +19,25 @@ use orrery_types::Revision;
 /// Maximum number of keys listed in a message.
 pub(crate) const LISTED_KEYS_MAX: usize = 20;
 
-impl SyncTask {
+impl ConflictMonitor<'_> {
     /// Returns a message fragment describing the data that replacing an out-of-sync source would
     /// lose, or `None` if provably nothing. Also records the result for the status report.
-    pub(crate) async fn assess_loss(&self) -> Option<String> {
+    pub(crate) async fn assess_loss(self) -> Option<String> {
         let result = Box::pin(self.find_losses()).await;
-        let prev = self.progress.borrow().late.writes.clone();
+        let prev = self.task.progress.borrow().late.writes.clone();
         let loss = result.unwrap_or_else(|err| {
             prev.or(Some(format!("it could not be checked for direct writes ({err})")))
         });
-        self.progress.send_modify(|p| (p.late.writes, p.late.is_checked) = (loss.clone(), true));
+        self.task
+            .progress
+            .send_modify(|p| (p.late.writes, p.late.is_checked) = (loss.clone(), true));
         loss
     }
 
-    async fn find_losses(&self) -> Result<Option<String>, MigrationError> {
+    async fn find_losses(self) -> Result<Option<String>, MigrationError> {
         fail::fail_point!("foreign-writes-ignored", |_| Ok(None));
-        let id = self.deps.connections.borrow().standby.cluster_id;
-        let link = self.source.link_preferring(id).await?;
+        let id = self.task.deps.connections.borrow().standby.cluster_id;
+        let link = self.task.source.link_preferring(id).await?;
         let header = link.head().await?;
         if header.cluster_id != id {
             return Ok(Some(format!("it is another cluster, {:x}", header.cluster_id)));
@@ -52,29 +52,32 @@ impl SyncTask {
         } else if !is_proved {
             Some("its history cannot rule out direct writes".to_owned())
         } else {
-            self.progress.borrow().late.users.clone()
+            self.task.progress.borrow().late.users.clone()
         })
     }
 
     /// Returns a revision from which the source's changes can be watched, and whether both sides
     /// provably had the same keys at that revision.
     async fn common_revision(
-        &self,
+        self,
         link: &Link,
         source_rev: i64,
     ) -> Result<(i64, bool), MigrationError> {
         let synced = self
+            .task
+            .recorder()
             .records()
             .replayed
-            .max(self.progress.borrow().reverse.common)
-            .max(self.standby.moved_at);
+            .max(self.task.progress.borrow().reverse.common)
+            .max(self.task.standby.moved_at);
         let common = synced.min(source_rev).max(link.compact_rev_above(1).await?.unwrap_or(0));
         let is_proved = source_rev == 1
-            || common <= self.head()
-                && match self.compare_keys(link, common).await {
+            || common <= self.task.head()
+                && match self.task.prefix_sync().compare_keys(link, common).await {
                     Ok(Verdict::Same) => true,
                     Ok(Verdict::Unknown) => {
-                        common == synced && self.has_new_log(link).await? == Some(false)
+                        common == synced
+                            && self.task.recorder().has_new_log(link).await? == Some(false)
                     }
                     Err(MigrationError::Diverged(_)) => false,
                     Err(err) => return Err(err),
@@ -84,7 +87,7 @@ impl SyncTask {
 
     /// Returns the keys changed after `common` other than by reverse sync or lease expiry.
     async fn foreign_keys(
-        &self,
+        self,
         link: &Link,
         common: i64,
         last: i64,
@@ -112,11 +115,11 @@ impl SyncTask {
 
     /// Returns the keys of the source `changes` that match no local write after revision `after`.
     pub(crate) async fn unmatched_keys(
-        &self,
+        self,
         changes: Vec<KeyValue>,
         after: i64,
     ) -> Result<Vec<Bytes>, MigrationError> {
-        let (view, _) = self.state(Freshness::Any).await?;
+        let (view, _) = self.task.state(Freshness::Any).await?;
         let late_writes = move |kv: KeyValue| {
             let is_local = has_version(view.keys(), &kv, after);
             is_local.map(|local| (!local).then(|| Bytes::copy_from_slice(&kv.key))).transpose()

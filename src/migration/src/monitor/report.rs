@@ -15,25 +15,41 @@ const RENEWAL_WINDOW: Duration = Duration::from_secs(600);
 
 const UNCHECKED: &str = "it has not been checked for direct writes yet";
 
+/// Detects and reports the clients that use the source directly.
+#[derive(Clone, Copy)]
+pub(crate) struct ConflictMonitor<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
 impl SyncTask {
+    pub(crate) fn conflict_monitor(&self) -> ConflictMonitor<'_> {
+        ConflictMonitor { task: self }
+    }
+}
+
+impl ConflictMonitor<'_> {
     /// Describes direct changes on the source that a rollback overwrites only with `--force`.
-    pub(crate) fn conflicts(&self) -> Vec<String> {
-        let progress = self.progress.borrow();
-        let all =
-            progress.late.writes.iter().filter(|_| self.has_prefix()).chain(&progress.late.users);
+    pub(crate) fn conflicts(self) -> Vec<String> {
+        let progress = self.task.progress.borrow();
+        let all = progress
+            .late
+            .writes
+            .iter()
+            .filter(|_| self.task.has_prefix())
+            .chain(&progress.late.users);
         all.map(|detail| MigrationError::Conflict(detail.clone()).to_string()).collect()
     }
 
     /// Adds the blockers and warnings found by the sync task.
     fn add_findings(
-        &self,
+        self,
         report: &mut ClusterReport,
         view: &View,
         standby: &Standby,
     ) -> Result<(), MigrationError> {
         let (name, keys, follows) = (&standby.name, view.keys(), standby.stage().is_following());
         if !standby.divergence.is_empty() {
-            let progress = self.progress.borrow();
+            let progress = self.task.progress.borrow();
             let loss = progress
                 .late
                 .writes
@@ -44,8 +60,8 @@ impl SyncTask {
             let diverged = steps::diverged(standby, loss);
             report.hindrances.splice(..0, [diverged].into_iter().chain(failed));
         } else if follows {
-            report.hindrances.extend(self.large_values(keys)?);
-            report.warnings.extend(self.limits_warning());
+            report.hindrances.extend(self.task.limit_check().large_values(keys)?);
+            report.warnings.extend(self.task.limit_check().limits_warning());
         }
         report.hindrances.extend(self.conflicts());
         let source_compacts = keys
@@ -53,8 +69,8 @@ impl SyncTask {
             .is_some_and(|rev| rev.get() > 0 && (follows || rev.get() <= standby.moved_at));
         let has_api_server = keys.prev_kv(COMPACTION_KEY, keys.revision().next())?.is_some();
         let retention =
-            self.deps.members.borrow().capacity.effective_retention(self.deps.retention);
-        if source_compacts && !has_api_server && !retention.compacts() && !self.has_prefix() {
+            self.task.deps.members.borrow().capacity.effective_retention(self.task.deps.retention);
+        if source_compacts && !has_api_server && !retention.compacts() && !self.task.has_prefix() {
             report.warnings.push(format!(
                 "{name} has been compacted; unless a client does that, this cluster needs \
                  --auto-compaction-retention, or keeps all history after the cutover"
@@ -91,10 +107,11 @@ impl MigrationSupervisor {
         report.hindrances = preflight::blockers(&report, &local);
         report.warnings.clear();
         if let Some(task) = self.sync_task(&report.name) {
-            task.add_findings(&mut report, &view, &standby)?;
+            task.conflict_monitor().add_findings(&mut report, &view, &standby)?;
             if standby.stage() == Stage::Moved {
-                let renewed = task.renewals(|t| t.renewed_within(RENEWAL_WINDOW));
-                report.warnings.extend(task.describe_renewals(renewed).await?);
+                let renewed =
+                    task.conflict_monitor().renewals(|t| t.renewed_within(RENEWAL_WINDOW));
+                report.warnings.extend(task.conflict_monitor().describe_renewals(renewed).await?);
             }
         }
         Ok(report)

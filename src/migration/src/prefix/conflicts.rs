@@ -8,10 +8,11 @@ use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::PAGE_KEYS;
+use super::PrefixSync;
 use crate::{
     error::MigrationError,
     monitor::late_writes::{LISTED_KEYS_MAX, format_keys},
-    sync::{SyncTask, pace},
+    sync::pace,
 };
 use orrery_proto::etcdserverpb::RangeRequest;
 use orrery_requests::Freshness;
@@ -25,11 +26,11 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum concurrent key lookups on the source.
 const CONCURRENCY: usize = 256;
 
-impl SyncTask {
-    pub(super) async fn conflict_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
+impl PrefixSync<'_> {
+    pub(super) async fn conflict_loop(self, link: &Link) -> Result<Infallible, MigrationError> {
         loop {
             let (start, puts) = (Instant::now(), self.direct_puts(link, 0).await?);
-            self.progress.send_modify(|p| (p.late.writes, p.late.is_checked) = (puts, true));
+            self.task.progress.send_modify(|p| (p.late.writes, p.late.is_checked) = (puts, true));
             pace(start, INTERVAL).await;
         }
     }
@@ -37,21 +38,21 @@ impl SyncTask {
     /// Rejects a rollback that would undo changes on the source. Only warns if the whole prefix is
     /// gone, as after a cleanup by the operator.
     pub(crate) async fn check_conflicts(
-        &self,
+        self,
         link: &Link,
     ) -> Result<Option<String>, MigrationError> {
-        let (name, header) = (&self.standby.name, link.head().await?);
+        let (name, header) = (&self.task.standby.name, link.head().await?);
         if !self.is_same_history(link).await? {
             return Err(MigrationError::Conflict(format!(
                 "{name} has been restored or replaced since the cutover, and may hold other keys \
                  under {}",
-                self.standby.prefix
+                self.task.standby.prefix
             )));
         }
         if let Some(written) = self.direct_puts(link, header.revision).await? {
             return Err(MigrationError::Conflict(written));
         }
-        let diff = self.dirty_keys(link, header.revision, self.standby.moved_at).await?;
+        let diff = self.dirty_keys(link, header.revision, self.task.standby.moved_at).await?;
         let keys = self.direct_deletes(link, diff).await?;
         let deleted =
             format!("keys were deleted at {name} after the cutover: {}", format_keys(&keys));
@@ -63,21 +64,21 @@ impl SyncTask {
     }
 
     /// Returns whether the source still has the history that was copied up to the cutover.
-    pub(super) async fn is_same_history(&self, link: &Link) -> Result<bool, MigrationError> {
+    pub(super) async fn is_same_history(self, link: &Link) -> Result<bool, MigrationError> {
         let header = link.head().await?;
-        let is_same = header.cluster_id == self.standby.cluster_id
-            && header.revision >= self.standby.moved_at;
-        Ok(is_same && self.has_new_log(link).await? != Some(true))
+        let is_same = header.cluster_id == self.task.standby.cluster_id
+            && header.revision >= self.task.standby.moved_at;
+        Ok(is_same && self.task.recorder().has_new_log(link).await? != Some(true))
     }
 
     /// Returns a message listing the keys put on the source between the cutover and `revision`,
     /// other than by an unfinished rollback.
     pub(super) async fn direct_puts(
-        &self,
+        self,
         link: &Link,
         revision: i64,
     ) -> Result<Option<String>, MigrationError> {
-        let (moved_at, mut keys) = (self.standby.moved_at, Vec::new());
+        let (moved_at, mut keys) = (self.task.standby.moved_at, Vec::new());
         let mut page = RangeRequest {
             revision,
             min_mod_revision: moved_at + 1,
@@ -87,11 +88,11 @@ impl SyncTask {
         while keys.len() <= LISTED_KEYS_MAX {
             let resp = link.call(page.clone()).await?;
             let last = resp.kvs.last().filter(|_| resp.more).map(|kv| [&kv.key[..], &[0]].concat());
-            keys.extend(self.unmatched_keys(resp.kvs, moved_at).await?);
+            keys.extend(self.task.conflict_monitor().unmatched_keys(resp.kvs, moved_at).await?);
             let Some(next) = last else { break };
             page.key = next.into();
         }
-        let name = &self.standby.name;
+        let name = &self.task.standby.name;
         Ok((!keys.is_empty()).then(|| {
             format!("clients have written at {name} after the cutover, to {}", format_keys(&keys))
         }))
@@ -99,11 +100,12 @@ impl SyncTask {
 
     /// Returns those of `keys` that have no lease, existed at cutover, and now exist only locally.
     async fn direct_deletes(
-        &self,
+        self,
         link: &Link,
         keys: Vec<Bytes>,
     ) -> Result<Vec<Bytes>, MigrationError> {
-        let (view, moved_at) = (self.state(Freshness::Any).await?.0, self.standby.moved_at);
+        let (view, moved_at) =
+            (self.task.state(Freshness::Any).await?.0, self.task.standby.moved_at);
         let kept = move |key: Bytes| {
             let live = mvcc::live(view.keys().snapshot(), &key, view.keys().revision());
             live.map(|kv| {
@@ -131,8 +133,8 @@ impl SyncTask {
         Ok(deleted)
     }
 
-    fn whole_prefix(&self) -> RangeRequest {
-        let (key, range_end) = bounds(&self.standby.prefix);
+    fn whole_prefix(self) -> RangeRequest {
+        let (key, range_end) = bounds(&self.task.standby.prefix);
         RangeRequest { key, range_end, ..RangeRequest::default() }
     }
 }

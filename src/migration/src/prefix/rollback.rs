@@ -11,11 +11,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
 use super::Comparison;
+use super::PrefixSync;
 use crate::{
-    cutover::CutoverResult,
-    error::MigrationError,
-    reverse_sync::mod_revision_is,
-    sync::{SyncTask, leases},
+    cutover::CutoverResult, error::MigrationError, reverse_sync::mod_revision_is, sync::leases,
 };
 use orrery_proto::{
     connect::Stage,
@@ -54,13 +52,13 @@ const TXN_BYTES: usize = 512 << 10;
 /// Maximum concurrent transactions.
 const TXN_CONCURRENCY: usize = 8;
 
-impl SyncTask {
+impl PrefixSync<'_> {
     /// Returns the number of revisions by which the source is behind.
     ///
     /// # Errors
     /// Fails if the gap is too large to close.
-    pub(crate) async fn source_lag(&self, link: &Link) -> Result<i64, MigrationError> {
-        match (self.head() - link.head().await?.revision).max(0) {
+    pub(crate) async fn source_lag(self, link: &Link) -> Result<i64, MigrationError> {
+        match (self.task.head() - link.head().await?.revision).max(0) {
             lag if lag > ADVANCE_MAX => Err(MigrationError::FarAhead(lag)),
             lag => Ok(lag),
         }
@@ -70,31 +68,31 @@ impl SyncTask {
     /// `revision`. The two sides differ at such a revision, so the marker proves the source's
     /// identity instead.
     pub(crate) async fn is_rolling_back_at(
-        &self,
+        self,
         link: &Link,
         revision: i64,
     ) -> Result<bool, MigrationError> {
         match link.call(RangeRequest { key: MARKER.into(), revision, ..Default::default() }).await {
             Err(error) if error.is_compacted() => Ok(false),
-            mark => Ok(mark?.kvs.iter().any(|kv| kv.mod_revision == self.standby.moved_at)),
+            mark => Ok(mark?.kvs.iter().any(|kv| kv.mod_revision == self.task.standby.moved_at)),
         }
     }
 
     /// Returns the keys that differ from the source at `source_rev`, or changed after `shared_rev`.
     pub(super) async fn dirty_keys(
-        &self,
+        self,
         link: &Link,
         source_rev: i64,
         shared_rev: i64,
     ) -> Result<Vec<Bytes>, MigrationError> {
         let page = RangeRequest { limit: PAGE_KEYS, keys_only: true, ..Default::default() };
-        let params = Comparison { page, local_rev: self.head(), source_rev, shared_rev };
+        let params = Comparison { page, local_rev: self.task.head(), source_rev, shared_rev };
         self.diff_keys(link, params).await?.ok_or(MigrationError::Inconclusive)
     }
 
     /// Rolls the prefix back to the source. With `force`, overwrites direct writes.
     pub(crate) async fn roll_back_prefix(
-        &self,
+        self,
         link: &Link,
         force: bool,
     ) -> Result<CutoverResult, MigrationError> {
@@ -106,7 +104,7 @@ impl SyncTask {
             let header = link.head().await?;
             let mark = self.advance_source(link).await?;
             // Ensures that any later attempt, by any leader, has a later marker.
-            let standby = self.state(Freshness::Linearizable).await?.1;
+            let standby = self.task.state(Freshness::Linearizable).await?.1;
             if standby.version != version {
                 return Err(Rejection::StageChanged.into());
             }
@@ -121,16 +119,16 @@ impl SyncTask {
             stream::iter(batches).map(Ok).try_for_each_concurrent(TXN_CONCURRENCY, write).await?;
             fenced_txn(link, mark, vec![deletion(MARKER.into())]).await?;
             if !is_same_cluster {
-                self.clear_divergence(header.cluster_id).await?;
-                self.record_position(link).await?;
+                self.task.comparer().clear_divergence(header.cluster_id).await?;
+                self.task.recorder().record_position(link).await?;
             }
             Ok(mark)
         };
-        self.with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
+        self.task.cutover().with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
     }
 
     /// Advances the source past the current local revision and returns the marker's revision.
-    async fn advance_source(&self, link: &Link) -> Result<i64, MigrationError> {
+    async fn advance_source(self, link: &Link) -> Result<i64, MigrationError> {
         let mark = || link.call(PutRequest { key: MARKER.into(), ..PutRequest::default() });
         let put = |_| async move { mark().await.map(drop) };
         let marks = stream::iter(0..self.source_lag(link).await?).map(Ok);
@@ -138,21 +136,21 @@ impl SyncTask {
         Ok(mark().await?.header.unwrap_or_default().revision)
     }
 
-    async fn grant_missing(&self, link: &Link) -> Result<(), MigrationError> {
+    async fn grant_missing(self, link: &Link) -> Result<(), MigrationError> {
         let remote: HashSet<i64> = link.leases().await?.into_iter().collect();
-        let mut local = self.local_leases(Freshness::Any).await?;
+        let mut local = self.task.lease_sync().local_leases(Freshness::Any).await?;
         local.retain(|id, _| !remote.contains(id));
         Ok(leases::grant(link, local.into_iter().collect()).await?)
     }
 
     /// Overwrites `keys` on the source with their local state.
     async fn write_back(
-        &self,
+        self,
         link: &Link,
         mark: i64,
         keys: Vec<Bytes>,
     ) -> Result<(), MigrationError> {
-        let (view, _) = self.state(Freshness::Any).await?;
+        let (view, _) = self.task.state(Freshness::Any).await?;
         for operations in off_thread(move || txns(&view, keys)).await? {
             fenced_txn(link, mark, operations).await?;
         }

@@ -43,8 +43,20 @@ pub(crate) enum Verdict {
     Unknown,
 }
 
+/// Compares the hashes of both histories.
+#[derive(Clone, Copy)]
+pub(crate) struct Comparer<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
 impl SyncTask {
-    pub(crate) async fn compare_loop(&self, link: &Link) -> Result<Infallible> {
+    pub(crate) fn comparer(&self) -> Comparer<'_> {
+        Comparer { task: self }
+    }
+}
+
+impl Comparer<'_> {
+    pub(crate) async fn compare_loop(self, link: &Link) -> Result<Infallible> {
         loop {
             let start = Instant::now();
             self.compare(link, None).await?;
@@ -53,7 +65,7 @@ impl SyncTask {
     }
 
     /// Compares at `at`, which both sides must have, or else at the source's latest revision.
-    pub(crate) async fn compare(&self, link: &Link, at: Option<i64>) -> Result<Verdict> {
+    pub(crate) async fn compare(self, link: &Link, at: Option<i64>) -> Result<Verdict> {
         // Retry once: etcd's hash of an empty store includes versions that it is still compacting.
         match self.compare_once(link, at).await {
             Err(MigrationError::Diverged(_)) => self.compare_once(link, at).await,
@@ -61,19 +73,19 @@ impl SyncTask {
         }
     }
 
-    async fn compare_once(&self, link: &Link, at: Option<i64>) -> Result<Verdict> {
+    async fn compare_once(self, link: &Link, at: Option<i64>) -> Result<Verdict> {
         // At its compact revision etcd returns a pre-compaction hash, unless the request is for the
         // latest revision (0).
         let latest = link.head().await?.revision;
         let rev = at.filter(|at| *at < latest).unwrap_or(0);
         let wait = if at.is_some() { Duration::ZERO } else { REACH_TIMEOUT };
         let reaches = |revision| async move {
-            self.head() >= revision || self.wait_revision(revision, wait).await.is_ok()
+            self.task.head() >= revision || self.task.wait_revision(revision, wait).await.is_ok()
         };
-        let (revision, verdict) = if self.has_prefix() {
+        let (revision, verdict) = if self.task.has_prefix() {
             let revision = if rev == 0 { latest } else { rev };
             match reaches(revision).await {
-                true => (revision, self.compare_keys(link, revision).await?),
+                true => (revision, self.task.prefix_sync().compare_keys(link, revision).await?),
                 false => return Ok(Verdict::Unknown),
             }
         } else {
@@ -89,13 +101,13 @@ impl SyncTask {
             }
         };
         if verdict == Verdict::Same {
-            self.progress.send_modify(|progress| progress.compared = (revision, unix_secs()));
+            self.task.progress.send_modify(|progress| progress.compared = (revision, unix_secs()));
         }
         Ok(verdict)
     }
 
-    async fn compare_hash(&self, remote: &HashKvResponse, hashed: i64) -> Result<Verdict> {
-        let (view, _) = self.state(Freshness::Any).await?;
+    async fn compare_hash(self, remote: &HashKvResponse, hashed: i64) -> Result<Verdict> {
+        let (view, _) = self.task.state(Freshness::Any).await?;
         let compact_rev = Revision::from_wire(remote.compact_revision);
         match off_thread(move || view.keys().hash_compacted(compact_rev, hashed)).await? {
             None => Ok(Verdict::Unknown),
@@ -108,8 +120,8 @@ impl SyncTask {
 
     /// Returns whether the keys last written up to revision `at` match on the source. Returns
     /// `false` if that cannot be determined.
-    pub(crate) async fn recent_writes_match(&self, link: &Link, at: i64) -> Result<bool> {
-        let (view, _) = self.state(Freshness::Any).await?;
+    pub(crate) async fn recent_writes_match(self, link: &Link, at: i64) -> Result<bool> {
+        let (view, _) = self.task.state(Freshness::Any).await?;
         let sample = off_thread(move || {
             let written = first_changes(view.keys(), at - SAMPLE_REVISIONS, at)?;
             let read = |KeyValue { key, .. }| {
@@ -127,9 +139,9 @@ impl SyncTask {
     }
 
     /// Records that the source shares this cluster's history, clearing any earlier divergence.
-    pub(crate) async fn clear_divergence(&self, cluster_id: u64) -> Result<()> {
+    pub(crate) async fn clear_divergence(self, cluster_id: u64) -> Result<()> {
         let state = SourceState { divergence: String::new(), cluster_id, records: None };
-        Ok(self.mirror(Change::SourceState(state)).await?)
+        Ok(self.task.mirror(Change::SourceState(state)).await?)
     }
 }
 

@@ -19,8 +19,15 @@ use orrery_types::Revision;
 const BATCH_PARTS: usize = 8;
 
 /// Copies the source's snapshot.
+#[derive(Clone, Copy)]
 pub(crate) struct Copier<'a> {
     pub(crate) task: &'a SyncTask,
+}
+
+impl SyncTask {
+    pub(crate) fn copier(&self) -> Copier<'_> {
+        Copier { task: self }
+    }
 }
 
 impl Copier<'_> {
@@ -28,8 +35,8 @@ impl Copier<'_> {
         self.task.deps.quota.check_alarm(1).await?;
         info!(name = self.task.standby.name, "copying snapshot of source cluster");
         self.task.progress.send_modify(|progress| progress.copy.copied_bytes = 0);
-        let snapshot = Arc::new(self.task.download(link).await?);
-        self.task.verify_snapshot(link, &snapshot).await?;
+        let snapshot = Arc::new(self.download(link).await?);
+        self.task.verifier().verify_snapshot(link, &snapshot).await?;
         let (view, standby) = self.task.state(Freshness::Linearizable).await?;
         let (head, prev) = (view.keys().revision(), standby.copy.unwrap_or_default());
         if snapshot.compact_rev < prev.floor {
@@ -52,7 +59,7 @@ impl Copier<'_> {
         let meta =
             off_thread(move || Ok::<_, MigrationError>((snapshot.leases()?, users_of(&snapshot)?)));
         let (leases, users) = meta.await?;
-        self.task.mirror_leases(leases, Vec::new()).await?;
+        self.task.lease_sync().mirror_leases(leases, Vec::new()).await?;
         self.task
             .mirror(Change::End(CopyEnd { attempt, parts, revision, users: Some(users) }))
             .await?;
@@ -79,15 +86,14 @@ impl Copier<'_> {
         }
         Ok(count)
     }
-}
 
-impl SyncTask {
-    pub(crate) async fn download(&self, link: &Link) -> Result<SourceSnapshot> {
-        let dir = self.deps.dir.as_deref().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
+    pub(crate) async fn download(self, link: &Link) -> Result<SourceSnapshot> {
+        let dir =
+            self.task.deps.dir.as_deref().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
         let report =
-            |bytes| self.progress.send_modify(|progress| progress.copy.received_bytes = bytes);
+            |bytes| self.task.progress.send_modify(|progress| progress.copy.received_bytes = bytes);
         let file = link.snapshot(dir, report).await??;
-        let prefix = self.standby.prefix.clone();
+        let prefix = self.task.standby.prefix.clone();
         Ok(off_thread(move || SourceSnapshot::open(file, prefix)).await?)
     }
 }

@@ -53,8 +53,15 @@ struct RevisionAssembler {
 }
 
 /// Replicates the source's revisions until the cutover.
+#[derive(Clone, Copy)]
 pub(crate) struct Follower<'a> {
     pub(crate) task: &'a SyncTask,
+}
+
+impl SyncTask {
+    pub(crate) fn follower(&self) -> Follower<'_> {
+        Follower { task: self }
+    }
 }
 
 impl Follower<'_> {
@@ -73,23 +80,24 @@ impl Follower<'_> {
             if header.revision > local_rev {
                 self.task.deps.raft.clock().suspend(true);
             }
-            Box::pin(self.task.verify_followed(&link, &header, &standby, local_rev)).await?;
+            Box::pin(self.task.verifier().verify_followed(&link, &header, &standby, local_rev))
+                .await?;
         }
-        self.task.reach_term(&header).await?;
+        self.task.cutover().reach_term(&header).await?;
         let mut needs_copy =
             standby.stage() == Stage::Copying || standby.copy.is_some() || !link.is_verified();
         loop {
             if needs_copy {
                 self.task.deps.raft.clock().suspend(true);
-                Box::pin(Copier { task: self.task }.copy(&link)).await?;
+                Box::pin(self.task.copier().copy(&link)).await?;
             }
             let Err(err) = tokio::select! {
                 result = self.tail(&link) => result,
                 result = self.poll_loop(&link) => result,
                 result = self.pull_loop(&link) => result,
-                result = self.task.compare_loop(&link) => result,
-                result = self.task.position_loop(&link) => result,
-                result = self.task.scan_limits() => result,
+                result = self.task.comparer().compare_loop(&link) => result,
+                result = self.task.recorder().position_loop(&link) => result,
+                result = self.task.limit_check().scan_limits() => result,
             };
             needs_copy = matches!(err, MigrationError::Gap);
             if !needs_copy {
@@ -116,10 +124,10 @@ impl Follower<'_> {
                 retain_prefix(&mut complete, &self.task.standby.prefix, &mut last);
             }
             last = complete.last().map_or(last, |newest| newest.revision);
-            self.task.observe_limits(&complete);
+            self.task.limit_check().observe_limits(&complete);
             let deleted = complete.iter().flat_map(|rev| &rev.changes).filter(|kv| kv.version == 0);
             let deleted = deleted.map(|kv| kv.key.clone()).collect();
-            self.task.fence_in_doubt(link, &deleted, last).await?;
+            self.task.reverse().fence_in_doubt(link, &deleted, last).await?;
             let fitting = complete.iter().take_while(|revision| fits_command(revision)).count();
             let has_gap = complete.drain(fitting..).next().is_some();
             self.add_leases(link, &mut complete).await?;
@@ -172,11 +180,13 @@ impl Follower<'_> {
             link.check_usable()?;
             let (at, header) = (Instant::now(), link.head().await?);
             let revision = header.revision;
-            self.task.record_poll(at, revision);
-            self.task.reach_term(&header).await?;
+            self.record_poll(at, revision);
+            self.task.cutover().reach_term(&header).await?;
             let compact = self.task.state(Freshness::Any).await?.0.keys().compact_rev();
-            let compact =
-                compact.map_or(0, Revision::get).max(self.task.records().fence_floor).max(1);
+            let compact = compact
+                .map_or(0, Revision::get)
+                .max(self.task.recorder().records().fence_floor)
+                .max(1);
             let compact = link.compact_rev_above(compact).await?;
             if let Some(compact) = compact.filter(|compact| *compact <= self.task.head()) {
                 self.task.mirror(Change::Floor(compact)).await?;
@@ -202,20 +212,18 @@ impl Follower<'_> {
     }
 
     async fn pull_loop(&self, link: &Link) -> Result<Infallible> {
-        self.task.reset_ttls().await?;
+        self.task.lease_sync().reset_ttls().await?;
         loop {
             // Excluded from pacing, since it is slow only when it downloads a snapshot.
-            self.task.pull_users(link).await?;
+            self.task.user_sync().pull_users(link).await?;
             let start = Instant::now();
-            self.task.pull_leases(link).await?;
+            self.task.lease_sync().pull_leases(link).await?;
             pace(start, POLL_INTERVAL).await;
         }
     }
-}
 
-impl SyncTask {
-    pub(crate) fn record_poll(&self, at: Instant, revision: i64) {
-        self.progress.send_modify(|progress| {
+    pub(crate) fn record_poll(self, at: Instant, revision: i64) {
+        self.task.progress.send_modify(|progress| {
             progress.polls.push_back((at, revision));
             while progress.polls.get(1).is_some_and(|(at, _)| at.elapsed() > POLL_HISTORY) {
                 progress.polls.pop_front();

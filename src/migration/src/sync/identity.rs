@@ -27,26 +27,38 @@ const POLL: Duration = Duration::from_millis(20);
 
 const RESTORED: &str = "it has been restored, or has lost its data";
 
+/// Verifies that a link leads to the history of the local data.
+#[derive(Clone, Copy)]
+pub(crate) struct Verifier<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
 impl SyncTask {
+    pub(crate) fn verifier(&self) -> Verifier<'_> {
+        Verifier { task: self }
+    }
+}
+
+impl Verifier<'_> {
     /// Waits for the sync task to verify a link, and returns it.
-    pub(crate) async fn verified_link(&self) -> Result<Link> {
+    pub(crate) async fn verified_link(self) -> Result<Link> {
         let wait = async {
             loop {
-                match self.source.current().filter(Link::is_verified) {
+                match self.task.source.current().filter(Link::is_verified) {
                     Some(link) => return link,
                     None => sleep(POLL).await,
                 }
             }
         };
         let link = timeout(CATCH_UP_MAX, wait).await;
-        link.map_err(|_| self.lag_error("the connection", CATCH_UP_MAX))
+        link.map_err(|_| self.task.lag_error("the connection", CATCH_UP_MAX))
     }
 
     /// Verifies a followed source that has reached `local_rev`, the standby's last revision. If the
     /// source has compacted that revision, the link stays unverified and
-    /// [`SyncTask::verify_snapshot`] decides.
+    /// [`Verifier::verify_snapshot`] decides.
     pub(crate) async fn verify_followed(
-        &self,
+        self,
         link: &Link,
         header: &ResponseHeader,
         standby: &Standby,
@@ -54,17 +66,19 @@ impl SyncTask {
     ) -> Result<()> {
         let is_suspect = self.is_suspect(header, standby, local_rev)?;
         if standby.stage() != Stage::Copying && !skips_verification() {
-            let has_new_log = self.has_new_log(link).await? == Some(true);
-            let verdict =
-                match self.has_prefix() && self.is_rolling_back_at(link, local_rev).await? {
-                    true => Verdict::Same,
-                    false => self.compare_at(link, local_rev, is_suspect || has_new_log).await?,
-                };
+            let has_new_log = self.task.recorder().has_new_log(link).await? == Some(true);
+            let verdict = match self.task.has_prefix()
+                && self.task.prefix_sync().is_rolling_back_at(link, local_rev).await?
+            {
+                true => Verdict::Same,
+                false => self.compare_at(link, local_rev, is_suspect || has_new_log).await?,
+            };
             match verdict {
                 Verdict::Unknown if is_suspect => return Err(diverged("it is another cluster")),
                 Verdict::Unknown => return Ok(()),
                 Verdict::Same
-                    if (has_new_log || is_suspect) && self.has_older_users(link).await? =>
+                    if (has_new_log || is_suspect)
+                        && self.task.user_sync().has_older_users(link).await? =>
                 {
                     return Err(diverged(format!("{RESTORED}, and has older users and roles")));
                 }
@@ -76,7 +90,7 @@ impl SyncTask {
 
     /// Verifies the source after cutover, for reverse sync.
     pub(crate) async fn verify_after_cutover(
-        &self,
+        self,
         link: &Link,
         header: &ResponseHeader,
         standby: &Standby,
@@ -86,35 +100,36 @@ impl SyncTask {
         if header.revision == 1 && standby.moved_at > 1 {
             return Err(diverged("it is empty"));
         }
-        let has_new_log = self.has_new_log(link).await? == Some(true);
+        let has_new_log = self.task.recorder().has_new_log(link).await? == Some(true);
         let verdict = self.compare_at(link, header.revision, is_suspect || has_new_log).await?;
         if verdict == Verdict::Unknown {
             return Err(MigrationError::Inconclusive);
         }
-        self.progress
+        self.task
+            .progress
             .send_modify(|p| (p.reverse.common, p.reverse.pushed_users) = (header.revision, None));
         if has_new_log || is_suspect {
-            self.update_records(|records| records.users = None).await?;
+            self.task.recorder().update_records(|records| records.users = None).await?;
         }
-        self.record_in_doubt(header.revision).await?;
+        self.task.reverse().record_in_doubt(header.revision).await?;
         self.accept(link, header, is_suspect).await
     }
 
     /// Rejects a snapshot that may lack writes that this standby has.
     pub(crate) async fn verify_snapshot(
-        &self,
+        self,
         link: &Link,
         file: &Arc<SourceSnapshot>,
     ) -> Result<()> {
-        let (view, standby) = self.state(Freshness::Linearizable).await?;
+        let (view, standby) = self.task.state(Freshness::Linearizable).await?;
         if standby.stage() == Stage::Copying || skips_verification() {
             return Ok(());
         }
         let (local_rev, compact, file) =
             (view.keys().revision().get(), file.compact_rev, file.clone());
-        let shared_after = if self.has_prefix() { standby.moved_at } else { 0 };
+        let shared_after = if self.task.has_prefix() { standby.moved_at } else { 0 };
         let overlap = off_thread(move || file.overlap(view.keys(), shared_after)).await?;
-        match (overlap, self.has_new_log(link).await?) {
+        match (overlap, self.task.recorder().has_new_log(link).await?) {
             (Overlap::Bumped, _) | (_, Some(true)) => return Err(diverged(RESTORED)),
             (Overlap::Conflict(key), _) => {
                 return Err(diverged(format!("it has another history of {}", key.escape_ascii())));
@@ -137,8 +152,9 @@ impl SyncTask {
     /// # Errors
     /// Fails if the ID is not the one that the operator connected and there is no data at revision
     /// `shared` to compare.
-    fn is_suspect(&self, header: &ResponseHeader, standby: &Standby, shared: i64) -> Result<bool> {
-        let connected = self.deps.connections.borrow().get(&standby.name).map(|c| c.cluster_id);
+    fn is_suspect(self, header: &ResponseHeader, standby: &Standby, shared: i64) -> Result<bool> {
+        let connected =
+            self.task.deps.connections.borrow().get(&standby.name).map(|c| c.cluster_id);
         let is_other = header.cluster_id != standby.cluster_id;
         if is_other
             && shared == 1
@@ -150,26 +166,26 @@ impl SyncTask {
     }
 
     /// Compares both sides at revision `at` without modifying either.
-    async fn compare_at(&self, link: &Link, at: i64, is_suspect: bool) -> Result<Verdict> {
+    async fn compare_at(self, link: &Link, at: i64, is_suspect: bool) -> Result<Verdict> {
         let full = Box::pin(async {
-            match self.compare(link, Some(at)).await? {
+            match self.task.comparer().compare(link, Some(at)).await? {
                 // Hashes are comparable only if compactions match, so compare the keys.
-                Verdict::Unknown => self.compare_keys(link, at).await,
+                Verdict::Unknown => self.task.prefix_sync().compare_keys(link, at).await,
                 Verdict::Same => Ok(Verdict::Same),
             }
         });
-        if is_suspect || !self.recent_writes_match(link, at).await? {
+        if is_suspect || !self.task.comparer().recent_writes_match(link, at).await? {
             return full.await;
         }
         timeout(FULL_COMPARE_WAIT, full).await.unwrap_or(Ok(Verdict::Same))
     }
 
-    async fn accept(&self, link: &Link, header: &ResponseHeader, was_suspect: bool) -> Result<()> {
+    async fn accept(self, link: &Link, header: &ResponseHeader, was_suspect: bool) -> Result<()> {
         if was_suspect {
-            self.clear_divergence(header.cluster_id).await?;
+            self.task.comparer().clear_divergence(header.cluster_id).await?;
         }
         link.set_verified();
-        self.record_position(link).await
+        self.task.recorder().record_position(link).await
     }
 }
 

@@ -78,20 +78,32 @@ pub(crate) struct LeaseDiff {
     gone: Vec<i64>,
 }
 
+/// Keeps the leases of both sides equal.
+#[derive(Clone, Copy)]
+pub(crate) struct LeaseSync<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
 impl SyncTask {
+    pub(crate) fn lease_sync(&self) -> LeaseSync<'_> {
+        LeaseSync { task: self }
+    }
+}
+
+impl LeaseSync<'_> {
     /// Returns the granted TTL of each local lease.
-    pub(crate) async fn local_leases(&self, freshness: Freshness) -> Result<HashMap<i64, i64>> {
-        let leases = self.state(freshness).await?.0.leases()?;
+    pub(crate) async fn local_leases(self, freshness: Freshness) -> Result<HashMap<i64, i64>> {
+        let leases = self.task.state(freshness).await?.0.leases()?;
         Ok(leases.into_iter().map(|lease| (lease.id.get(), lease.ttl_secs)).collect())
     }
 
-    pub(crate) async fn pull_leases(&self, link: &Link) -> Result<()> {
+    pub(crate) async fn pull_leases(self, link: &Link) -> Result<()> {
         let (diff, mut ttls) = self.diff_leases(link).await?;
-        self.renewals(|tracker| tracker.retain(|id| diff.ids.contains(id)));
+        self.task.conflict_monitor().renewals(|tracker| tracker.retain(|id| diff.ids.contains(id)));
         ttls.retain(|id, _| diff.ids.contains(id));
         self.apply_leases(diff).await?;
         let observed = self.observe(link, stream::iter(ttls.clone().into_keys()).boxed()).await?;
-        self.renewals(|tracker| tracker.record_sample());
+        self.task.conflict_monitor().renewals(|tracker| tracker.record_sample());
         // An ID may have been granted again with a longer TTL.
         let longer = observed.iter().filter(|(resp, _)| resp.granted_ttl > ttls[&resp.id]);
         let longer = longer.map(|(resp, _)| full_ttl(resp.id, resp.granted_ttl)).collect();
@@ -101,7 +113,7 @@ impl SyncTask {
     /// Queries the source for the TTLs of `ids`, and flags each lease that was renewed since the
     /// last poll.
     pub(crate) async fn observe(
-        &self,
+        self,
         link: &Link,
         ids: BoxStream<'_, i64>,
     ) -> Result<Vec<(LeaseTimeToLiveResponse, bool)>, orrery_source_client::Error> {
@@ -109,7 +121,8 @@ impl SyncTask {
             let sent = Instant::now();
             let resp = link.call(LeaseTimeToLiveRequest { id, keys: false }).await?;
             let resp = LeaseTimeToLiveResponse { id, ..resp };
-            let is_renewed = self.renewals(|tracker| tracker.observe(sent, &resp));
+            let is_renewed =
+                self.task.conflict_monitor().renewals(|tracker| tracker.observe(sent, &resp));
             Ok((resp, is_renewed))
         };
         ids.map(query).buffer_unordered(CONCURRENCY).boxed().try_collect().await
@@ -117,8 +130,8 @@ impl SyncTask {
 
     /// Clears the remaining TTLs that a cutover left in the lease table. A standby does not see
     /// renewals, so every lease must get its full TTL on failover.
-    pub(crate) async fn reset_ttls(&self) -> Result<()> {
-        let leases = self.state(Freshness::Any).await?.0.leases()?;
+    pub(crate) async fn reset_ttls(self) -> Result<()> {
+        let leases = self.task.state(Freshness::Any).await?.0.leases()?;
         let shortened = leases.iter().filter(|lease| lease.remaining_secs.is_some());
         let put = shortened.map(|lease| full_ttl(lease.id.get(), lease.ttl_secs)).collect();
         self.mirror_leases(put, Vec::new()).await
@@ -127,7 +140,7 @@ impl SyncTask {
     /// Rejects a rollback that would expire a lease early, because its ID was granted again with a
     /// longer TTL while the source still has the old lease. A lease without keys is replaced
     /// instead.
-    pub(crate) async fn check_lease_ttls(&self, link: &Link) -> Result<()> {
+    pub(crate) async fn check_lease_ttls(self, link: &Link) -> Result<()> {
         let ttls = self.local_leases(Freshness::Any).await?;
         let remote: Vec<_> =
             fetch_ttls(link, stream::iter(ttls.clone().into_keys()).boxed()).try_collect().await?;
@@ -144,7 +157,7 @@ impl SyncTask {
     }
 
     /// Returns the difference from the source, and the TTLs of the local leases.
-    async fn diff_leases(&self, link: &Link) -> Result<(LeaseDiff, HashMap<i64, i64>)> {
+    async fn diff_leases(self, link: &Link) -> Result<(LeaseDiff, HashMap<i64, i64>)> {
         // Read local leases first, so that a concurrent grant is not mistaken for a revoked lease.
         let local = self.local_leases(Freshness::Any).await?;
         link.head().await?;
@@ -160,7 +173,7 @@ impl SyncTask {
     /// Like `diff_leases`, for use under the write fence. Includes all leases, with their remaining
     /// TTLs if `no_renewals`. Returns `None` if a lease is expiring at this moment.
     pub(crate) async fn diff_final_leases(
-        &self,
+        self,
         link: &Link,
         no_renewals: bool,
     ) -> Result<Option<LeaseDiff>> {
@@ -184,19 +197,15 @@ impl SyncTask {
             all.insert(resp.id, lease);
         }
         diff.put = all.into_values().collect();
-        expiring.iter().for_each(|id| self.deps.router.record_renewal(*id));
+        expiring.iter().for_each(|id| self.task.deps.router.record_renewal(*id));
         Ok((!link.renew(expiring).await?.contains(&0)).then_some(diff))
     }
 
-    pub(crate) async fn apply_leases(&self, diff: LeaseDiff) -> Result<()> {
+    pub(crate) async fn apply_leases(self, diff: LeaseDiff) -> Result<()> {
         self.mirror_leases(diff.put, diff.gone).await
     }
 
-    pub(crate) async fn mirror_leases(
-        &self,
-        put: Vec<MirroredLease>,
-        gone: Vec<i64>,
-    ) -> Result<()> {
+    pub(crate) async fn mirror_leases(self, put: Vec<MirroredLease>, gone: Vec<i64>) -> Result<()> {
         let (mut put, mut gone) = (put.chunks(BATCH_LEASES), gone.chunks(BATCH_LEASES));
         loop {
             let put = put.next().unwrap_or_default().to_vec();
@@ -204,13 +213,13 @@ impl SyncTask {
             if put.is_empty() && gone.is_empty() {
                 return Ok(());
             }
-            self.mirror(Change::Leases(MirroredLeases { put, gone })).await?;
+            self.task.mirror(Change::Leases(MirroredLeases { put, gone })).await?;
         }
     }
 
     /// Keeps renewing the source's leases, since an expiry would create a revision that exists only
     /// there. Errors are ignored because the reverse sync hits and reports the same ones.
-    pub(crate) async fn hold_leases(&self) {
+    pub(crate) async fn hold_leases(self) {
         let mut due = HashMap::new();
         loop {
             if self.hold_once(&mut due).await.is_err() {
@@ -223,19 +232,19 @@ impl SyncTask {
 
     /// Runs one renewal round. `due` holds each lease's next renewal time, a quarter of its TTL
     /// after the last.
-    async fn hold_once(&self, due: &mut HashMap<i64, Instant>) -> Result<()> {
-        let link = self.verified_link().await?;
+    async fn hold_once(self, due: &mut HashMap<i64, Instant>) -> Result<()> {
+        let link = self.task.verifier().verified_link().await?;
         let (now, remote) = (Instant::now(), link.leases().await?);
         *due = remote.iter().map(|id| (*id, due.get(id).copied().unwrap_or(now))).collect();
         let ids: Vec<i64> = remote.iter().copied().filter(|id| due[id] <= now).collect();
         let batch = stream::iter(ids.clone()).take_until(sleep(QUERY_TIME_MAX / 2)).boxed();
         let observed = self.observe(&link, batch).await?;
-        self.renewals(|tracker| {
+        self.task.conflict_monitor().renewals(|tracker| {
             tracker.retain(|id| due.contains_key(id));
             ids.iter().for_each(|id| tracker.record_own(*id, None));
         });
         for (id, ttl) in ids.clone().into_iter().zip(link.renew(ids).await?) {
-            self.renewals(|tracker| tracker.record_own(id, Some(ttl)));
+            self.task.conflict_monitor().renewals(|tracker| tracker.record_own(id, Some(ttl)));
             due.insert(id, now + Duration::from_secs(ttl.unsigned_abs()) / 4);
         }
         // A client that still uses the source has renewed these leases, so renew them locally too.
@@ -243,9 +252,9 @@ impl SyncTask {
         let renewed = observed
             .into_iter()
             .filter_map(|(resp, is_renewed)| LeaseId::from_wire(resp.id).filter(|_| is_renewed));
-        let renewals: Vec<_> = renewed.map(|id| self.deps.router.keep_alive(id)).collect();
+        let renewals: Vec<_> = renewed.map(|id| self.task.deps.router.keep_alive(id)).collect();
         let _ = timeout(HOLD_INTERVAL, join_all(renewals)).await;
-        if self.progress.borrow().reverse.synced.is_some() {
+        if self.task.progress.borrow().reverse.synced.is_some() {
             self.push_leases(&link, remote).await?;
         }
         Ok(())
@@ -253,7 +262,7 @@ impl SyncTask {
 
     /// Grants the local leases that the source lacks. Revokes the leases in `remote` that are gone
     /// locally and no longer have keys on the source.
-    pub(crate) async fn push_leases(&self, link: &Link, remote: Vec<i64>) -> Result<()> {
+    pub(crate) async fn push_leases(self, link: &Link, remote: Vec<i64>) -> Result<()> {
         // Read after the source's list: if the epoch is unchanged, no client granted any of those
         // leases.
         let mut local = self.local_leases(Freshness::Linearizable).await?;
@@ -263,7 +272,7 @@ impl SyncTask {
             return Ok(());
         }
         // Revisions that are not yet synced may still refer to these leases.
-        self.wait_synced(self.head(), HOLD_INTERVAL).await?;
+        self.task.reverse().wait_synced(self.task.head(), HOLD_INTERVAL).await?;
         let revoke = |id| async move { revoke_if_unused(link, id).await.map(drop) };
         Ok(stream::iter(gone).map(Ok).try_for_each_concurrent(CONCURRENCY, revoke).await?)
     }

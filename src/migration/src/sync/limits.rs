@@ -43,12 +43,24 @@ fn is_large(kv: &KeyValue, bytes_max: usize) -> bool {
     kv.key.len() + kv.value.len() > bytes_max
 }
 
+/// Checks the source's data against the local limits.
+#[derive(Clone, Copy)]
+pub(crate) struct LimitCheck<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
 impl SyncTask {
+    pub(crate) fn limit_check(&self) -> LimitCheck<'_> {
+        LimitCheck { task: self }
+    }
+}
+
+impl LimitCheck<'_> {
     /// Scans all current values once per snapshot copy. Returns only on error.
-    pub(crate) async fn scan_limits(&self) -> Result<Infallible> {
-        if !self.progress.borrow().follow.limits.is_scanned {
-            let view = self.state(Freshness::Any).await?.0;
-            let bytes_max = self.deps.settings.max_request_bytes;
+    pub(crate) async fn scan_limits(self) -> Result<Infallible> {
+        if !self.task.progress.borrow().follow.limits.is_scanned {
+            let view = self.task.state(Freshness::Any).await?.0;
+            let bytes_max = self.task.deps.settings.max_request_bytes;
             let _guard = view.keys().snapshot().cancel_on_drop();
             let scan = off_thread(move || {
                 let all =
@@ -61,7 +73,7 @@ impl SyncTask {
                 Ok::<_, mvcc::Error>(limits.large)
             });
             let large = scan.await?;
-            self.progress.send_modify(|progress| {
+            self.task.progress.send_modify(|progress| {
                 progress.follow.limits.large.extend(large);
                 progress.follow.limits.is_scanned = true;
             });
@@ -69,11 +81,13 @@ impl SyncTask {
         std::future::pending().await
     }
 
-    pub(crate) fn observe_limits(&self, revisions: &[MirroredRevision]) {
-        self.progress.send_if_modified(|progress| {
+    pub(crate) fn observe_limits(self, revisions: &[MirroredRevision]) {
+        self.task.progress.send_if_modified(|progress| {
             let limits = &mut progress.follow.limits;
             for MirroredRevision { changes, .. } in revisions {
-                changes.iter().for_each(|kv| limits.add(kv, self.deps.settings.max_request_bytes));
+                changes
+                    .iter()
+                    .for_each(|kv| limits.add(kv, self.task.deps.settings.max_request_bytes));
                 limits.puts = limits.puts.max(changes.iter().filter(|kv| kv.version > 0).count());
             }
             false
@@ -81,18 +95,21 @@ impl SyncTask {
     }
 
     /// Rejects a cutover if any value is too large to update locally.
-    pub(crate) async fn check_value_sizes(&self) -> Result<()> {
-        let mut progress = self.progress.subscribe();
+    pub(crate) async fn check_value_sizes(self) -> Result<()> {
+        let mut progress = self.task.progress.subscribe();
         let scanned = async { progress.wait_for(|p| p.follow.limits.is_scanned).await.is_ok() };
-        timeout(SCAN_WAIT, scanned).await.map_err(|_| self.lag_error("this standby", SCAN_WAIT))?;
-        let view = self.state(Freshness::Any).await?.0;
+        timeout(SCAN_WAIT, scanned)
+            .await
+            .map_err(|_| self.task.lag_error("this standby", SCAN_WAIT))?;
+        let view = self.task.state(Freshness::Any).await?.0;
         self.large_values(view.keys())?.map_or(Ok(()), |msg| Err(MigrationError::Blocked(msg)))
     }
 
     /// Returns a message listing the keys whose current values are too large, if any.
-    pub(crate) fn large_values(&self, view: &mvcc::View) -> Result<Option<String>, mvcc::Error> {
-        let (suspects, mut keys) = (self.progress.borrow().follow.limits.large.clone(), Vec::new());
-        let bytes_max = self.deps.settings.max_request_bytes;
+    pub(crate) fn large_values(self, view: &mvcc::View) -> Result<Option<String>, mvcc::Error> {
+        let (suspects, mut keys) =
+            (self.task.progress.borrow().follow.limits.large.clone(), Vec::new());
+        let bytes_max = self.task.deps.settings.max_request_bytes;
         for key in suspects.into_iter().take(LISTED_KEYS_MAX + 1) {
             let current = view.prev_kv(&key, view.revision().next())?;
             keys.extend(current.is_some_and(|kv| is_large(&kv, bytes_max)).then_some(key));
@@ -105,9 +122,9 @@ impl SyncTask {
 
     /// Returns a warning if a limit may be exceeded. It is not an error, since nested transactions
     /// allow more puts.
-    pub(crate) fn limits_warning(&self) -> Option<String> {
+    pub(crate) fn limits_warning(self) -> Option<String> {
         let (ObservedLimits { is_scanned, puts, .. }, max) =
-            (&self.progress.borrow().follow.limits, self.deps.settings.max_txn_ops);
+            (&self.task.progress.borrow().follow.limits, self.task.deps.settings.max_txn_ops);
         match is_scanned {
             false => Some("value sizes have not been checked yet".to_owned()),
             true => (*puts > max).then(|| {

@@ -7,7 +7,8 @@
 use bytes::Bytes;
 use tracing::info;
 
-use super::{Result, SyncTask};
+use super::Result;
+use super::users::UserSync;
 use crate::error::MigrationError;
 use orrery_proto::{
     authpb::User,
@@ -23,7 +24,7 @@ use orrery_tables::auth::ROOT;
 /// bcrypt's minimum. A password of 128 random bits needs no stretching.
 const BCRYPT_COST: u32 = 4;
 
-impl SyncTask {
+impl UserSync<'_> {
     /// Switches to the dedicated user if syncing `users` would invalidate the login. `is_enabled`
     /// is whether the source has auth enabled.
     ///
@@ -31,40 +32,42 @@ impl SyncTask {
     /// Fails with [`MigrationError::UsersChanging`] after switching; a new sync task continues with
     /// the new login.
     pub(crate) async fn secure_login(
-        &self,
+        self,
         link: &Link,
         is_enabled: bool,
         users: &[User],
     ) -> Result<()> {
-        if self.config.user == MIGRATION_USER
+        if self.task.config.user == MIGRATION_USER
             || self.login_survives(link, is_enabled, users).await?
         {
             return Ok(());
         }
-        self.state(Freshness::Linearizable).await?;
-        let current = self.deps.connections.borrow().get(&self.standby.name).cloned();
-        if let Some(mut connection) = current.filter(|c| c.source.as_ref() == Some(&*self.config)) {
+        self.task.state(Freshness::Linearizable).await?;
+        let current = self.task.deps.connections.borrow().get(&self.task.standby.name).cloned();
+        if let Some(mut connection) =
+            current.filter(|c| c.source.as_ref() == Some(&*self.task.config))
+        {
             connection.source = Some(Source {
                 user: MIGRATION_USER.to_owned(),
                 password: format!("{:032x}", rand::random::<u128>()),
-                fallback_user: self.config.user.clone(),
-                fallback_password: self.config.password.clone(),
-                ..(*self.config).clone()
+                fallback_user: self.task.config.user.clone(),
+                fallback_password: self.task.config.password.clone(),
+                ..(*self.task.config).clone()
             });
             info!(name = connection.name, user = MIGRATION_USER, "adding user on source cluster");
             let set = ConnectionSet { connection: Some(connection), ..Default::default() };
-            self.deps.proposer.command(Operation::ConnectionSet(Box::new(set))).await?;
+            self.task.deps.proposer.command(Operation::ConnectionSet(Box::new(set))).await?;
         }
         Err(MigrationError::UsersChanging)
     }
 
-    async fn login_survives(&self, link: &Link, is_enabled: bool, users: &[User]) -> Result<bool> {
+    async fn login_survives(self, link: &Link, is_enabled: bool, users: &[User]) -> Result<bool> {
         let has_root = |roles: &[String]| roles.iter().any(|role| role == ROOT);
         let admin = |name: &str| users.iter().find(|u| u.name == name && has_root(&u.roles));
-        if !self.config.user.is_empty() {
-            let hash =
-                admin(&self.config.user).map(|u| String::from_utf8_lossy(&u.password).into_owned());
-            let password = self.config.password.clone();
+        if !self.task.config.user.is_empty() {
+            let hash = admin(&self.task.config.user)
+                .map(|u| String::from_utf8_lossy(&u.password).into_owned());
+            let password = self.task.config.password.clone();
             let verify =
                 move || hash.is_some_and(|h| bcrypt::verify(password, &h).unwrap_or(false));
             return Ok(off_thread(verify).await);
@@ -80,8 +83,9 @@ impl SyncTask {
     }
 
     /// Returns the dedicated user, if the source needs it in addition to the local users.
-    pub(crate) fn migration_user(&self) -> Option<User> {
-        let password = (self.config.user == MIGRATION_USER).then_some(&self.config.password)?;
+    pub(crate) fn migration_user(self) -> Option<User> {
+        let password =
+            (self.task.config.user == MIGRATION_USER).then_some(&self.task.config.password)?;
         let hash = bcrypt::hash_with_result(password, BCRYPT_COST).ok()?;
         Some(User {
             name: Bytes::from_static(MIGRATION_USER.as_bytes()),
@@ -92,8 +96,8 @@ impl SyncTask {
     }
 
     /// Deletes the dedicated user after the connection is deleted. Returns a warning if that fails.
-    pub(crate) async fn remove_migration_user(&self) -> Option<String> {
-        let link = self.source.current().filter(Link::is_verified);
+    pub(crate) async fn remove_migration_user(self) -> Option<String> {
+        let link = self.task.source.current().filter(Link::is_verified);
         let remove = async {
             let link = link?;
             let users = link.call(AuthUserListRequest {}).await.ok()?.users;
@@ -102,9 +106,12 @@ impl SyncTask {
             }
             Some(())
         };
-        let remains = remove.await.is_none() && self.config.user == MIGRATION_USER;
+        let remains = remove.await.is_none() && self.task.config.user == MIGRATION_USER;
         remains.then(|| {
-            format!("{} still has the user {MIGRATION_USER}; delete it there", self.standby.name)
+            format!(
+                "{} still has the user {MIGRATION_USER}; delete it there",
+                self.task.standby.name
+            )
         })
     }
 }

@@ -22,11 +22,23 @@ use orrery_source_client::{Link, MIGRATION_USER};
 use orrery_storage::off_thread;
 use orrery_tables::auth::{self, ROOT};
 
+/// Keeps the users and roles of both sides equal.
+#[derive(Clone, Copy)]
+pub(crate) struct UserSync<'a> {
+    pub(crate) task: &'a SyncTask,
+}
+
 impl SyncTask {
+    pub(crate) fn user_sync(&self) -> UserSync<'_> {
+        UserSync { task: self }
+    }
+}
+
+impl UserSync<'_> {
     /// Returns whether the source's users match the local ones. Returns `None` for etcd 3.4, which
     /// does not expose its auth revision, if everything except the passwords is known to match.
-    pub(crate) async fn has_same_users(&self, link: &Link) -> Result<Option<bool>> {
-        let (view, _) = self.state(Freshness::Any).await?;
+    pub(crate) async fn has_same_users(self, link: &Link) -> Result<Option<bool>> {
+        let (view, _) = self.task.state(Freshness::Any).await?;
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => {}
             status => {
@@ -43,47 +55,48 @@ impl SyncTask {
     }
 
     /// Returns whether the source is known to lack auth changes that this cluster has.
-    pub(crate) async fn has_older_users(&self, link: &Link) -> Result<bool> {
-        let local = self.state(Freshness::Any).await?.0.auth()?;
+    pub(crate) async fn has_older_users(self, link: &Link) -> Result<bool> {
+        let local = self.task.state(Freshness::Any).await?.0.auth()?;
         match link.call(AuthStatusRequest {}).await {
-            Err(error) if error.is_unimplemented() => Ok(self.has_new_log(link).await?
-                == Some(true)
-                && self.has_same_users(link).await? == Some(false)),
+            Err(error) if error.is_unimplemented() => {
+                Ok(self.task.recorder().has_new_log(link).await? == Some(true)
+                    && self.has_same_users(link).await? == Some(false))
+            }
             // Disabling auth increments the auth revision, but enabling it does not.
             status => Ok(status
                 .map(|s| (s.auth_revision.max(1), s.enabled) < (local.revision, local.enabled))?),
         }
     }
 
-    pub(crate) async fn pull_users(&self, link: &Link) -> Result<()> {
+    pub(crate) async fn pull_users(self, link: &Link) -> Result<()> {
         match self.has_same_users(link).await? {
             Some(false) => self.copy_users(link).await,
             Some(true) | None => Ok(()),
         }
     }
 
-    pub(crate) async fn copy_users(&self, link: &Link) -> Result<()> {
-        let snapshot = self.download(link).await?;
-        self.progress.send_modify(|progress| progress.copy.received_bytes = 0);
+    pub(crate) async fn copy_users(self, link: &Link) -> Result<()> {
+        let snapshot = self.task.copier().download(link).await?;
+        self.task.progress.send_modify(|progress| progress.copy.received_bytes = 0);
         let users = off_thread(move || users_of(&snapshot)).await?;
-        Ok(self.mirror(Change::Users(users)).await?)
+        Ok(self.task.mirror(Change::Users(users)).await?)
     }
 
     /// Returns whether the auth state `local` has been pushed to the source.
-    pub(crate) fn is_auth_pushed(&self, local: auth::table::State) -> bool {
-        self.progress.borrow().reverse.pushed_users == Some(local)
+    pub(crate) fn is_auth_pushed(self, local: auth::table::State) -> bool {
+        self.task.progress.borrow().reverse.pushed_users == Some(local)
     }
 
     /// Pushes the local users and roles unless the source's auth revision shows that it has them.
     /// Direct changes on the source are overwritten only with `force`.
-    pub(crate) async fn push_users(&self, link: &Link, force: bool) -> Result<()> {
-        let _guard = self.locks.users.lock().await;
-        let (view, _) = self.state(Freshness::Any).await?;
+    pub(crate) async fn push_users(self, link: &Link, force: bool) -> Result<()> {
+        let _guard = self.task.locks.users.lock().await;
+        let (view, _) = self.task.state(Freshness::Any).await?;
         let (local, users, roles) = (view.auth()?, view.users()?, view.roles()?);
         drop(view);
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => {
-                let is_same = local.revision == self.standby.moved_at_auth
+                let is_same = local.revision == self.task.standby.moved_at_auth
                     && (self.is_auth_pushed(local) || same_permissions(link, users, roles).await?);
                 if !is_same {
                     return Err(MigrationError::HashesUnsupported);
@@ -96,25 +109,29 @@ impl SyncTask {
                 Box::pin(self.push_changes(link, [local, remote], (users, roles), force)).await?;
             }
         }
-        self.progress.send_modify(|p| (p.reverse.pushed_users, p.late.users) = (Some(local), None));
+        self.task
+            .progress
+            .send_modify(|p| (p.reverse.pushed_users, p.late.users) = (Some(local), None));
         Ok(())
     }
 
     async fn push_changes(
-        &self,
+        self,
         link: &Link,
         [local, remote]: [auth::table::State; 2],
         (mut users, roles): (Vec<User>, Vec<Role>),
         force: bool,
     ) -> Result<()> {
-        let (epoch, moved_at) = (self.standby.epoch, self.standby.moved_at_auth.max(1));
+        let (epoch, moved_at) = (self.task.standby.epoch, self.task.standby.moved_at_auth.max(1));
         let mut current =
             PushedUsers { epoch, local: local.revision.max(1), source: remote.revision.max(1) };
-        let pushed = self.records().users.filter(|pushed| pushed.epoch == epoch);
+        let pushed = self.task.recorder().records().users.filter(|pushed| pushed.epoch == epoch);
         if !force && pushed.is_some_and(|pushed| current.source > pushed.source) {
-            let msg =
-                format!("users or roles were changed at {} after the cutover", self.standby.name);
-            self.progress.send_modify(|progress| progress.late.users = Some(msg.clone()));
+            let msg = format!(
+                "users or roles were changed at {} after the cutover",
+                self.task.standby.name
+            );
+            self.task.progress.send_modify(|progress| progress.late.users = Some(msg.clone()));
             return Err(MigrationError::Conflict(msg));
         }
         let is_changed =
@@ -124,7 +141,7 @@ impl SyncTask {
                 self.secure_login(link, remote.enabled, &users).await?;
             }
             // The next leader must not mistake a partial push for direct changes.
-            self.update_records(|records| records.users = None).await?;
+            self.task.recorder().update_records(|records| records.users = None).await?;
             if remote.enabled && !local.enabled {
                 link.call(AuthDisableRequest {}).await?;
             }
@@ -135,7 +152,7 @@ impl SyncTask {
             }
             current.source = link.call(AuthStatusRequest {}).await?.auth_revision.max(1);
         }
-        self.update_records(|records| records.users = Some(current)).await
+        self.task.recorder().update_records(|records| records.users = Some(current)).await
     }
 }
 
