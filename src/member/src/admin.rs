@@ -105,7 +105,9 @@ impl Admin {
     /// Returns the handle and the future that runs its background tasks.
     pub(crate) fn new(
         ctx: AdminContext,
-        (status, quota, auditor): (&StatusHandle, &Quota, Auditor),
+        status: &StatusHandle,
+        quota: &Quota,
+        auditor: Auditor,
         handler: &AdminRpcHandler,
     ) -> (Arc<Admin>, BoxFuture<'static, ()>) {
         let ctx = Arc::new(ctx);

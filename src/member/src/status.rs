@@ -66,7 +66,8 @@ impl StatusHandle {
         raft: Raft,
         storage: Storage,
         health: HealthMonitor,
-        (members, alarms): (watch::Receiver<Arc<Members>>, watch::Receiver<Arc<Alarms>>),
+        members: watch::Receiver<Arc<Members>>,
+        alarms: watch::Receiver<Arc<Alarms>>,
     ) -> StatusHandle {
         let (identity, role) = (options.identity, options.labels.role());
         let quota_bytes = options.settings.quota_backend_bytes;

@@ -70,16 +70,23 @@ struct Inner {
     members: watch::Receiver<Arc<Members>>,
 }
 
+/// Dependencies of a [`Proposer`].
+pub struct ProposerDeps {
+    pub raft: orrery_raft::Raft,
+    pub leader: LeaderClient,
+    pub pending: PendingProposals,
+    pub members: watch::Receiver<Arc<Members>>,
+    pub settings: Settings,
+    /// The request timeout.
+    pub timeout: Duration,
+    /// Seeds the generation of lease IDs.
+    pub seed: u64,
+}
+
 impl Proposer {
     /// Returns the handle and the forwarding task, which runs until all handles are dropped.
-    /// `timeout` is the request timeout; `seed` seeds the generation of lease ids.
-    pub fn new(
-        raft: orrery_raft::Raft,
-        leader: LeaderClient,
-        pending: PendingProposals,
-        members: watch::Receiver<Arc<Members>>,
-        (settings, timeout, seed): (Settings, Duration, u64),
-    ) -> (Proposer, BoxFuture<'static, ()>) {
+    pub fn new(deps: ProposerDeps) -> (Proposer, BoxFuture<'static, ()>) {
+        let ProposerDeps { raft, leader, pending, members, settings, timeout, seed } = deps;
         let (queue, rx) = mpsc::channel(QUEUE_MAX);
         let task = dispatch(rx, queue.downgrade(), leader.clone(), pending.clone(), timeout);
         let bytes = Semaphore::new(BYTES_IN_FLIGHT_MAX);

@@ -53,6 +53,19 @@ const DISARM_MARGIN: u64 = 20;
 #[derive(Clone)]
 pub struct Quota(Arc<Inner>);
 
+/// Dependencies of a [`Quota`].
+pub struct QuotaDeps {
+    pub identity: Identity,
+    pub storage: Storage,
+    pub proposer: Proposer,
+    pub reader: Reader,
+    pub alarms: watch::Receiver<Arc<Alarms>>,
+    pub members: watch::Receiver<Arc<Members>>,
+    pub settings: Settings,
+    /// The data and log directories.
+    pub disk_paths: Vec<PathBuf>,
+}
+
 struct Inner {
     identity: Identity,
     storage: Storage,
@@ -91,15 +104,17 @@ struct Estimate {
 }
 
 impl Quota {
-    pub fn new(
-        identity: Identity,
-        storage: Storage,
-        proposer: Proposer,
-        reader: Reader,
-        alarms: watch::Receiver<Arc<Alarms>>,
-        members: watch::Receiver<Arc<Members>>,
-        (settings, disk_paths): (Settings, Vec<PathBuf>),
-    ) -> Quota {
+    pub fn new(deps: QuotaDeps) -> Quota {
+        let QuotaDeps {
+            identity,
+            storage,
+            proposer,
+            reader,
+            alarms,
+            members,
+            settings,
+            disk_paths,
+        } = deps;
         log_quota(members.borrow().capacity.effective_quota(settings.quota_backend_bytes));
         let estimate =
             Estimate { on_disk: 0, usable: 0, sampled_at: Instant::now(), admitted: u64::MAX };

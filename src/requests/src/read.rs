@@ -100,15 +100,22 @@ pub struct Reader {
     timeout: Duration,
 }
 
+/// Dependencies of a [`Reader`].
+pub struct ReaderDeps {
+    pub raft: Raft,
+    pub leader: LeaderClient,
+    pub storage: Storage,
+    pub hub: WatchHub,
+    pub compactions: Compactions,
+    pub hashes: Hashes,
+    /// The request timeout.
+    pub timeout: Duration,
+}
+
 impl Reader {
     /// Returns the handle and the batching task, which runs until all handles are dropped.
-    pub fn new(
-        raft: Raft,
-        leader: LeaderClient,
-        (storage, hub): (Storage, WatchHub),
-        (compactions, hashes): (Compactions, Hashes),
-        timeout: Duration,
-    ) -> (Reader, impl Future<Output = ()> + Send + 'static) {
+    pub fn new(deps: ReaderDeps) -> (Reader, impl Future<Output = ()> + Send + 'static) {
+        let ReaderDeps { raft, leader, storage, hub, compactions, hashes, timeout } = deps;
         let (queue, rx) = mpsc::channel(QUEUE_MAX);
         let tracker = StalenessTracker::default();
         let batcher =

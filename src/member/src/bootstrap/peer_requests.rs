@@ -32,55 +32,26 @@ use orrery_requests::{
 };
 use orrery_types::{LeaseId, MemberId};
 
-type Services = (PeerVersions, MigrationSender, LocalUsage, AdminRpcHandler, HealthMonitor);
-
 /// Dispatches each peer request to the responsible component. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct PeerRequestHandler {
-    raft: Raft,
-    participants: watch::Receiver<BTreeSet<MemberId>>,
-    lessor: Lessor,
-    hashes: Hashes,
-    placement: Placement,
-    tuner: ElectionTimeoutTuner,
+    pub(super) raft: Raft,
+    pub(super) participants: watch::Receiver<BTreeSet<MemberId>>,
+    pub(super) lessor: Lessor,
+    pub(super) hashes: Hashes,
+    pub(super) placement: Placement,
+    pub(super) tuner: ElectionTimeoutTuner,
     pub(super) recovery: QuorumRecovery,
-    proposals: Arc<ProposalHandler>,
-    versions: PeerVersions,
-    resolver: PeerAddressResolver,
-    migration: MigrationSender,
-    usage: LocalUsage,
-    health: HealthMonitor,
+    pub(super) proposals: Arc<ProposalHandler>,
+    pub(super) versions: PeerVersions,
+    pub(super) resolver: PeerAddressResolver,
+    pub(super) migration: MigrationSender,
+    pub(super) usage: LocalUsage,
+    pub(super) health: HealthMonitor,
     pub(super) admin: AdminRpcHandler,
 }
 
 impl PeerRequestHandler {
-    pub(crate) fn new(
-        raft: Raft,
-        lessor: Lessor,
-        hashes: Hashes,
-        (placement, tuner, recovery): (Placement, ElectionTimeoutTuner, QuorumRecovery),
-        (versions, migration, usage, admin, health): Services,
-    ) -> PeerRequestHandler {
-        let proposals = Arc::new(ProposalHandler::new(raft.clone()));
-        let resolver = PeerAddressResolver::new(&raft, &versions);
-        PeerRequestHandler {
-            participants: raft.membership().participants(),
-            raft,
-            lessor,
-            hashes,
-            placement,
-            tuner,
-            recovery,
-            proposals,
-            versions,
-            resolver,
-            migration,
-            usage,
-            health,
-            admin,
-        }
-    }
-
     /// Returns a handler for the requests that this member sends to itself.
     pub(crate) fn local_handler(&self) -> LocalHandler {
         let handler = Arc::new(self.clone());

@@ -200,7 +200,8 @@ impl CorruptionChecker {
     pub(crate) fn new(
         checker: HashChecker,
         config: CorruptionConfig,
-        (reader, proposer): (Reader, Proposer),
+        reader: Reader,
+        proposer: Proposer,
         alarms: watch::Receiver<Arc<Alarms>>,
     ) -> CorruptionChecker {
         CorruptionChecker { checker, config, reader, proposer, alarms }

@@ -12,7 +12,7 @@ use crate::{
 };
 use orrery_proto::etcdserverpb::Member;
 use orrery_raft::StartError;
-use orrery_raft_log::{Log, LogReader, Writer};
+use orrery_raft_log::{Log, Writer};
 use orrery_state_machine::StateMachine;
 use orrery_storage::{Format, Storage};
 use orrery_tables::membership::Members;
@@ -25,7 +25,6 @@ pub(super) struct OpenedStorage {
     pub(super) storage: Storage,
     pub(super) log: Log,
     pub(super) writer: Writer,
-    pub(super) reader: LogReader,
     pub(super) hub: WatchHub,
     pub(super) memory: Option<MemoryTuner>,
     /// Non-empty only on the first start of a member that bootstraps a cluster.
@@ -64,9 +63,8 @@ impl OpenedStorage {
         let initial_members = if is_new { options.initial_members.clone() } else { Vec::new() };
         let head = StateMachine::open(storage.clone())?.revision();
         let hub = WatchHub::new(storage.clone(), head);
-        let reader = log.reader();
-        let memory = MemoryTuner::start(options, &storage, &reader);
-        Ok(OpenedStorage { storage, log, writer, reader, hub, memory, initial_members })
+        let memory = MemoryTuner::start(options, &storage, &log.reader());
+        Ok(OpenedStorage { storage, log, writer, hub, memory, initial_members })
     }
 }
 
