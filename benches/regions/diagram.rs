@@ -16,7 +16,7 @@ pub(crate) async fn generate(config: &Config) -> anyhow::Result<()> {
     if let Some(etcd) = &etcd {
         std::fs::copy(etcd.path("report.jsonl"), orrery.path("etcd.jsonl"))?;
     }
-    let baseline = if etcd.is_some() { &["--beside", "etcd.jsonl"][..] } else { &[] };
+    let baseline = if etcd.is_some() { &["--compare", "etcd.jsonl"][..] } else { &[] };
     let render = ["sla", "--from", "report.jsonl", "--report", "report"];
     orrery.start(&[&render[..], baseline].concat())?.wait().await?;
     std::fs::copy(orrery.path("report.svg"), CHART_PATH)?;

@@ -334,7 +334,7 @@ groups:
           runbook: docs/recover/troubleshooting.md#orrerybackuptrialfailed
 
       - alert: orreryBackupDependsOnLeader
-        expr: orrery_backup_unfit_members{job=~".*(etcd|orrery).*"} > 0
+        expr: orrery_backup_ineligible_members{job=~".*(etcd|orrery).*"} > 0
         for: 10m
         labels:
           severity: warning

@@ -151,9 +151,10 @@ pub fn frame() -> Vec<Vec<u8>> {
     ];
     let trace = peer::Trace { position: 1, context: vec![7; 24].into() };
     let propose = peer::Propose { commands: vec!["one".into(), "two".into()], traces: vec![trace] };
-    let req = peer::Request { request: Some(peer::request::Request::Propose(propose)) };
+    let once = peer::ProposeOnce { propose: Some(propose), term: 2, ..Default::default() };
+    let req = peer::Request { request: Some(peer::request::Request::ProposeOnce(once)) };
     let resp = peer::ProposeReply { refused: vec![1], unknown: vec![2, 3], overloaded: true };
-    let resp = peer::Reply { reply: Some(peer::reply::Reply::Propose(resp)) };
+    let resp = peer::Reply { reply: Some(peer::reply::Reply::ProposeOnce(resp)) };
     let (prev, commit) = (Some(id), None);
     let traces = vec![(1, TraceContext::decode(&[7; 24]).expect("IDs are non-zero"))];
     let append = AppendRequest { vote, prev, entries, commit, traces };

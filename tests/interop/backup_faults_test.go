@@ -124,7 +124,7 @@ func TestABackupFollowsNewCredentialsToAStoreWithoutConditionalWrites(t *testing
 	revision := b.fill("a/", 3, 1)
 	eventually(t, "a backup there", func() bool {
 		status := b.Tool().BackupStatus()
-		return len(status.Troubles) == 0 && status.Checkpoint.Revision >= revision
+		return len(status.Errors) == 0 && status.Checkpoint.Revision >= revision
 	})
 	second.Be(objects.Gone)
 	time.AfterFunc(8*time.Second, func() { second.Be(objects.Honest) })

@@ -163,7 +163,7 @@ func TestAnObjectStoreThatFailsAndLiesCostsNoWrite(t *testing.T) {
 			b.fill("gone/", 50, 100)
 			eventually(t, "it is behind, and says why", func() bool {
 				status := b.Tool().BackupStatus()
-				return status.BehindSeconds > 2 && len(status.Troubles) > 0
+				return status.BehindSeconds > 2 && len(status.Errors) > 0
 			})
 			expect(t, "the metric is 0", strings.Contains(page(t, b.Members[0].URL()+"/metrics"), "orrery_backup_behind_seconds 0"), false)
 			for store.Be(objects.Unreliable); store.Lies.Load() < 3; time.Sleep(50 * time.Millisecond) {
@@ -192,7 +192,7 @@ func TestATrialFindsDamageAndOnlyWhatIsTooOldIsDeleted(t *testing.T) {
 	b := startBackedUp(t, 1, "file://"+dir, nil, "--backup-trial-interval=1s", "--backup-retention-days=0")
 	tried := func() {
 		revision := b.fill("a/", 5, 100)
-		eventually(t, "a trial", func() bool { return b.Tool().BackupStatus().Trial.Revision >= revision })
+		eventually(t, "a trial", func() bool { return b.Tool().BackupStatus().RestoreTest.Revision >= revision })
 	}
 	tried()
 	parts := func() []string { return must(filepath.Glob(dir + "/*/*/parts/*/*")) }
@@ -212,7 +212,7 @@ func TestADirectoryThatMembersDoNotShareIsNamed(t *testing.T) {
 	}
 	check(t, c.Start("--backup-trial-interval=1s", "--backup-key-file="+must(members.WriteSecret(t.TempDir(), "key"))))
 	eventually(t, "it is named", func() bool {
-		return strings.Contains(fmt.Sprint(c.Tool().BackupStatus().Troubles), "all members must share it")
+		return strings.Contains(fmt.Sprint(c.Tool().BackupStatus().Errors), "all members must share it")
 	})
 	contains(t, refusal(c.Tool().Do("upgrade", "check")), "Blockers:\n  backup: m", "Restart no member")
 }

@@ -106,7 +106,7 @@ func TestAClusterIsWatchedOverAndNothingChangesThere(t *testing.T) {
 
 	first := w.order(connect...)
 	expect(t, "the first report", fmt.Sprintln(first.ConnectivityStatus, first.Version, first.Revision,
-		first.Members, first.Hindrances), fmt.Sprintf("Connected %s 6 [{m0 %[1]s true}] []\n", before.Version))
+		first.Members, first.Blockers), fmt.Sprintf("Connected %s 6 [{m0 %[1]s true}] []\n", before.Version))
 	w.until("counted", func(r members.Report) bool {
 		return fmt.Sprint(r.Kinds) == "[{ 2 0 0} {/registry/pods/ 2 0 0} {/registry/x.io/toys/ 1 0 0}]"
 	})
@@ -263,7 +263,7 @@ func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.
 	expect(t, ended.Reason, ended.ConnectivityStatus, "Expired")
 	renewed := w.order(showing(good, root)...)
 	expect(t, "with a new one", renewed.ConnectivityStatus, "Connected")
-	expect(t, "hindrances", slices.Equal(renewed.Hindrances, nil), true)
+	expect(t, "blockers", slices.Equal(renewed.Blockers, nil), true)
 
 	if etcdMinor() < 5 {
 		// etcd 3.4 does not tell whether its users would protect a standby.

@@ -24,7 +24,7 @@ func startMoved(t *testing.T, keys []string, flags ...string) (w *watcher, here,
 }
 
 func reports(words string) func(members.Report) bool {
-	return func(r members.Report) bool { return strings.Contains(fmt.Sprint(r.Hindrances, r.Warnings), words) }
+	return func(r members.Report) bool { return strings.Contains(fmt.Sprint(r.Blockers, r.Warnings), words) }
 }
 
 func TestARollbackOfAPrefixOverwritesOtherWritesOnlyWithForce(t *testing.T) {

@@ -188,7 +188,7 @@ func TestAStandbyKeepsItsCopyWhenTheSourceLosesItsData(t *testing.T) {
 	old.Members[0].Kill()
 	check(t, os.RemoveAll(old.Members[0].Argument("--data-dir")))
 	old.restart(0)
-	expect(t, "why", w.until("apart", hasState("OutOfStep")).Standby.Reason, "its revision has gone back from 2 to 1")
+	expect(t, "why", w.until("apart", hasState("Diverged")).Standby.Reason, "its revision has gone back from 2 to 1")
 	for range 3 {
 		etcdctl(t, old.Endpoints(), "", "put", "other", "1")
 	}

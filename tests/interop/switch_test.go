@@ -286,8 +286,8 @@ func TestLeasesAndLargeRevisionsKeepTheSourceInStep(t *testing.T) {
 	must(client.Put(ctx, "alone", "v"))
 }
 
-// startOutOfStep cuts a source off after a cutover until a lease has ended there. It lacks one of two keys.
-func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
+// startDiverged cuts a source off after a cutover until a lease has ended there. It lacks one of two keys.
+func startDiverged(t *testing.T, flags ...string) (*cluster, *watcher) {
 	old, w := startEtcd(t), startWatcher(t, 1, flags...)
 	link := startRelay(t, old.Members[0].Client.Address(), 0)
 	w.standBy(sourceAt(link.Address()))
@@ -304,7 +304,7 @@ func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
 	must(client.Put(ctx, "meanwhile", "v"))
 	eventually(t, "the lease ends there", has(0))
 	link.Cut(false)
-	w.until("out of step", hasState("OutOfStep"))
+	w.until("out of step", hasState("Diverged"))
 	// After a slow comparison the next is postponed, for longer than the lease would last in a restored source.
 	deliver := link.Hold()
 	time.Sleep(2 * time.Second)
@@ -313,7 +313,7 @@ func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
 	return old, w
 }
 
-func TestASourceThatIsOutOfStepIsBuiltAnewByAProgram(t *testing.T) {
+func TestASourceThatIsDivergedIsBuiltAnewByAProgram(t *testing.T) {
 	t.Parallel()
 	// It fails once. Then it hands the snapshot to this test, which has the member's process, and waits for that.
 	dir := t.TempDir()
@@ -324,9 +324,9 @@ mkdir tried 2>/dev/null && { echo "no way to $ORRERY_SOURCE_ENDPOINTS" >&2; exit
 cp "$1" part && mv part ours.db
 for n in $(seq 3000); do [ -e ours.db ] || exit 0; sleep 0.1; done
 `), 0o700))
-	old, w := startOutOfStep(t, "--rebuild-source-with="+program)
+	old, w := startDiverged(t, "--rebuild-source-with="+program)
 	w.until("it has failed", func(r members.Report) bool {
-		return strings.Contains(fmt.Sprint(r.Hindrances), "has failed: exit status: 3: no way to http://127.0.0.1:")
+		return strings.Contains(fmt.Sprint(r.Blockers), "has failed: exit status: 3: no way to http://127.0.0.1:")
 	})
 	saved := filepath.Join(dir, "ours.db")
 	eventually(t, "the second attempt", func() bool { _, err := os.Stat(saved); return err == nil })
@@ -335,9 +335,9 @@ for n in $(seq 3000); do [ -e ours.db ] || exit 0; sleep 0.1; done
 	expect(t, "snapshots that are left", len(must(filepath.Glob(w.Members[0].Argument("--data-dir")+"/member/snapshots/*/*.db"))), 0)
 }
 
-func TestASourceThatIsOutOfStepIsTakenUpAgainOnceRestored(t *testing.T) {
+func TestASourceThatIsDivergedIsTakenUpAgainOnceRestored(t *testing.T) {
 	t.Parallel()
-	old, w := startOutOfStep(t)
+	old, w := startDiverged(t)
 	w.refuses("restore its members from a snapshot", "rollback")
 	saved := filepath.Join(t.TempDir(), "ours.db")
 	readyForEtcd(t, w.Endpoints())

@@ -37,7 +37,7 @@ func TestEveryCommandThatReportsPrintsOneJSONValue(t *testing.T) {
 	for _, it := range [][2]string{
 		{"version", `"etcdVersion"`}, {"cluster list", "["}, {"region list", "eastus"}, {"upgrade check", `"ready":true`},
 		{"throughput set -f - --limit z --max-bytes 2GiB --observe false", `"bytes":2147483648`},
-		{"backup list", `"revision":3`}, {"backup status", `"troubles":[]`}, {"backup verify", `"verified":true`},
+		{"backup list", `"revision":3`}, {"backup status", `"errors":[]`}, {"backup verify", `"verified":true`},
 		{"backup restore --data-dir d", `"dataDir":"d"`}, {"backup restore --dry-run", `"dryRun":true`},
 		{"history a --since 1d", `"version":1`}, {"history b", `"versions":[]`}, {"diff --from 2 --prefix a", `"change":"changed"`},
 		{"undo --to 2 --prefix a", `"action":"revert"`}, {"undo --to 2 --prefix a -y", `"done":1`},
@@ -74,7 +74,7 @@ func TestPasswordsAreReadFromFilesAndInputAndNeverShown(t *testing.T) {
 			"ETCD_BACKUP_TO=s3://id:"+secret+"@bucket", "ETCDCTL_ENDPOINTS=http://a:"+secret+"@"+port.Address())
 		shown += output + errors
 	}
-	contains(t, shown, "Usage: orrery cluster connect", "s3://xxxxx@bucket", "xxxxx@"+port.Address(), `did you mean "--password"?`)
+	contains(t, shown, "Usage: orrery migrate connect", "s3://xxxxx@bucket", "xxxxx@"+port.Address(), `did you mean "--password"?`)
 	for line := range strings.Lines(shown) {
 		expect(t, line, strings.Contains(line, secret), false)
 	}

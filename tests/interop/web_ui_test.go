@@ -55,7 +55,7 @@ func TestWebUIInABrowser(t *testing.T) {
 	}
 	b.fill("/many/", 250, 10)
 	tool := func(arguments ...string) { run(t, orrery(t), append(arguments, "--endpoints="+b.Endpoints()[0])...) }
-	tool("rate-limit", "set", "--container=shop", "--prefixes=/registry/pods/", "--throughput=400")
+	tool("rate-limit", "set", "--tenant=shop", "--prefixes=/registry/pods/", "--throughput=400")
 	tool("migrate", "connect", "--name=old", "--source-endpoints="+startClusterOf(t, etcd(t), 1).Endpoints()[0])
 	leader := b.leader()
 	url := b.Members[leader].URL() + "/ui"

@@ -2,7 +2,9 @@
 # Opens data that a released build wrote; see tests/fixtures/data/README.md. A scenario in formats/ defines:
 #
 #   create   starts the members and writes the data; runs only with RECORD=1
-#   show     prints the state that the format adds, in words that the released build understands
+#   show     prints the state that the format adds
+#
+# Both use the current names of commands, which the recording build may have known under others.
 
 # The prefix of the keys that the members serve.
 KEYS=/

@@ -22,20 +22,14 @@ write_released_data() {
     grep -c '"lease"' released.json
 }
 
-# has_upgraded COUNT: of three members, this many have the version of the build under test.
-has_upgraded() {
-    json_matches ".binary.version as \$new | .members | length == 3 and (map(select(.version == \$new)) | length) == $1" \
-        orrery upgrade check
-}
-
-upgrade_under_load() {
-    eventually has_upgraded 0
-    [ -e acknowledged ] || start_writer
-    require_quorum
-    run_section operate/rolling-upgrade Steps
-    eventually has_upgraded 3
-    assert_no_write_lost
+# The upgrade from a release before the previous one, whose members cannot run beside the new ones.
+upgrade_stopped() {
+    for m in m1 m2 m3; do stop_member $m; done
+    for m in m1 m2 m3; do start_member $m; done
+    wait_healthy
+    eventually orrery upgrade check
     all_keys "$revision" | diff released.json -
+    eventually etcdctl put /upgraded yes
     eventually hashes_agree --rev "$(current_revision)"
 }
 
@@ -77,7 +71,8 @@ assert_restored() {
     rm -r restored.orrery
 }
 
-# The upgrade of a cluster with a backup. The new build restores both what the release left, and what it has added to that.
+# upgrade_with_backup [UPGRADE]: the upgrade of a cluster with a backup.
+# The new build restores both what the release left, and what it has added to that.
 upgrade_with_backup() {
     as_released cluster_with_backup
     write_released_data
@@ -87,7 +82,7 @@ upgrade_with_backup() {
     cp -a backup released-backup
     xargs kill -CONT < <(cat m?.pid)
     wait_healthy
-    upgrade_under_load
+    "${@:-upgrade_stopped}"
 
     local upgraded
     upgraded=$(current_revision)

@@ -24,15 +24,15 @@ type Mark struct {
 
 // BackupStatus is what `orrery backup status` says.
 type BackupStatus struct {
-	Restorable, Checkpoint, Trial Mark
-	BehindSeconds                 float64
-	History                       string
-	Troubles                      []string
+	Restorable, Checkpoint, RestoreTest Mark
+	BehindSeconds                       float64
+	History                             string
+	Errors                              []string
 }
 
 // BackupStatus is empty while no leader makes a backup.
 func (t Tool) BackupStatus() (status BackupStatus) {
-	// It fails where there are troubles, and prints them all the same.
+	// It fails where there are errors, and prints them all the same.
 	output, _ := t.Do("backup", "status", "--output=json")
 	_ = json.Unmarshal([]byte(output), &status)
 	return status

@@ -18,7 +18,7 @@ type Tool struct {
 type Report struct {
 	Name, ConnectivityStatus, Reason, Version string
 	Revision, DBSize                          int64
-	Alarms, Hindrances, Warnings, Steps       []string
+	Alarms, Blockers, Warnings, Steps         []string
 	Members                                   []struct {
 		Name, Version string
 		IsLeader      bool
@@ -38,8 +38,8 @@ type Report struct {
 	}
 }
 
-// Run returns what `orrery cluster` prints; the error is what it says if it fails.
-func (t Tool) Run(arguments ...string) (string, error) { return t.run("cluster", arguments) }
+// Run returns what `orrery migrate` prints; the error is what it says if it fails.
+func (t Tool) Run(arguments ...string) (string, error) { return t.run("migrate", arguments) }
 
 func (t Tool) run(tool string, arguments []string) (string, error) {
 	all := append(append([]string{tool}, arguments...), t.Flags...)

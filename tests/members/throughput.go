@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// Throughput returns what `orrery throughput` prints for a line of words.
+// Throughput returns what `orrery rate-limit` prints for a line of words.
 func (t Tool) Throughput(line string) (string, error) {
-	return t.run("throughput", strings.Fields(line))
+	return t.run("rate-limit", strings.Fields(line))
 }
 
 // ThroughputAs does the same, and reads the JSON that it prints.

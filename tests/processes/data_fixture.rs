@@ -200,19 +200,14 @@ async fn opens_data_dir_of_older_build() {
 }
 
 #[tokio::test]
-async fn store_format_conversion_round_trips() {
+async fn converted_store_opens_again() {
     let mut cluster = from_fixture().start().await;
     let expected = fs::read_to_string(fixture("txt")).unwrap();
     let current = cluster.data_dir(0).join("member/state/CURRENT");
     assert_eq!(fs::read_to_string(&current).unwrap(), "state-1 format 2\n");
-    for (flag, name) in [("--store-format=1", "state-2"), ("--store-format=2", "state-2 format 2")]
-    {
-        cluster.stop(0).await;
-        cluster.set_member_flags(0, &[flag]);
-        cluster.restart(&[0]).await.unwrap();
-        assert_eq!(dump(&mut as_root(&cluster).await).await.unwrap(), expected, "{flag}");
-        assert_eq!(fs::read_to_string(&current).unwrap().trim(), name);
-    }
+    cluster.stop(0).await;
+    cluster.restart(&[0]).await.unwrap();
+    assert_eq!(dump(&mut as_root(&cluster).await).await.unwrap(), expected);
 }
 
 /// Returns the path of the first log segment.

@@ -9,9 +9,6 @@ Each command has a page with its `--help`. Without a command, `orrery` starts a 
 [flags](flags.md) and the [command-line conventions](command-line.md). The `etcdutl` commands are
 available when the binary is invoked under that name.
 
-`orrery cluster`, `orrery throughput` and `orrery region force-recover` are aliases of
-`orrery migrate`, `orrery rate-limit` and `orrery recover`.
-
 | Command | Purpose |
 | --- | --- |
 ";
@@ -98,7 +95,7 @@ fn help(command: &str) -> Option<String> {
 
 /// Renders `command` and its subcommands, without the `connection` rows.
 fn section(command: &str, level: &str, connection: &[String]) -> Option<String> {
-    if command.ends_with(" help") || command == "orrery region force-recover" {
+    if command.ends_with(" help") {
         return Some(String::new());
     }
     let help = help(command)?;

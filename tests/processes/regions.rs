@@ -218,9 +218,11 @@ fn tool(cluster: &Cluster, arguments: &[&str]) -> std::process::Output {
     tool_at(&cluster.endpoints().join(","), arguments)
 }
 
+/// Runs `orrery recover`, or a subcommand of `orrery region`.
 fn tool_at(endpoints: &str, arguments: &[&str]) -> std::process::Output {
     let mut command = Command::new(orrery_testkit::orrery());
-    command.arg("region").args(arguments).args(["--endpoints", endpoints]);
+    command.args((arguments[0] != "recover").then_some("region"));
+    command.args(arguments).args(["--endpoints", endpoints]);
     command.output().unwrap()
 }
 

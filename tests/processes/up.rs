@@ -240,7 +240,7 @@ fn applies_rate_limits_from_file_and_flag() {
     let output = orrery(cluster.dir.path(), &["up", "--throughput", "450"]);
     assert!(text(&output.stderr).contains("in steps of 100") && !cluster.path("").exists());
     cluster.run(&["up", "--port=0", "--members-per-region=1", "-m=model.json", "--throughput=500"]);
-    let json = cluster.run(&["throughput", "show", "--output=json"]);
+    let json = cluster.run(&["rate-limit", "show", "--output=json"]);
     let containers = &serde_json::from_str::<Value>(&json).unwrap()["budgets"]["containers"];
     assert_eq!([&containers[0]["throughput"], &containers[1]["throughput"]], [400, 500]);
     let saved = &cluster.json("apimodel.json")["properties"]["databaseAccount"]["throughput"];

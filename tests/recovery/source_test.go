@@ -59,7 +59,7 @@ func (w *world) startSource() {
 }
 
 func (w *world) connect() {
-	order := []string{"cluster", "connect", "--name=old", "--standby", "--source-endpoints=http://" + w.etcdLink.Address()}
+	order := []string{"migrate", "connect", "--name=old", "--standby", "--source-endpoints=http://" + w.etcdLink.Address()}
 	if w.now().state["auth"] == "true" {
 		order = append(order, "--source-user=root:"+w.password)
 	}
@@ -69,19 +69,19 @@ func (w *world) connect() {
 
 func (w *world) is(state string) func() bool {
 	return func() bool {
-		shown, _ := report[members.Report](w, "cluster", "show", "--name=old")
+		shown, _ := report[members.Report](w, "migrate", "show", "--name=old")
 		return shown.Standby.State == state
 	}
 }
 
 func (w *world) cutOver() {
-	w.succeed("cluster", "cutover", "--name=old", "--quiet-for=0s")
+	w.succeed("migrate", "cutover", "--name=old", "--quiet-for=0s")
 	w.stage = moved
 	w.expectCurrent("after the cutover")
 }
 
 func (w *world) rollBack() {
-	w.succeed("cluster", "rollback", "--name=old")
+	w.succeed("migrate", "rollback", "--name=old")
 	w.stage = following
 	var found state
 	w.call(w.etcd.URL, func(ctx context.Context, c *clientv3.Client) { found = readState(ctx, c) })
@@ -106,7 +106,7 @@ func (w *world) disconnect() {
 		return
 	}
 	w.until("the connection to be deleted", func() bool {
-		output, ok := w.order("cluster", "delete", "--name=old", "--force", "-y")
+		output, ok := w.order("migrate", "delete", "--name=old", "--force", "-y")
 		return ok || strings.Contains(output, "no cluster is connected")
 	})
 	w.etcd.Kill()
@@ -188,7 +188,7 @@ func (w *world) loseSourceWrites() {
 	w.etcdLink.Cut(false)
 	var wrong map[string]string
 	w.until("the standby to notice", func() bool {
-		hasNoticed := w.is("OutOfStep")()
+		hasNoticed := w.is("Diverged")()
 		w.call(w.endpoint, func(ctx context.Context, c *clientv3.Client) {
 			wrong = readKeys(ctx, c, clientv3.WithSerializable()).differing(w.now().state.under("key "))
 		})
@@ -258,12 +258,12 @@ func (w *world) forgottenWriter() {
 		w.restartAll()
 	}
 	w.writeSome()
-	w.until("the write to be noticed", func() bool { return w.is("OutOfStep")() || w.is("Rebuilding")() })
+	w.until("the write to be noticed", func() bool { return w.is("Diverged")() || w.is("Rebuilding")() })
 	w.expectNoRebuild("the write of a forgotten client")
-	if shown := w.succeed("cluster", "show", "--name=old"); !strings.Contains(shown, "/forgotten") {
+	if shown := w.succeed("migrate", "show", "--name=old"); !strings.Contains(shown, "/forgotten") {
 		violated("the key of a forgotten client is not named: %s", shown)
 	}
-	if _, ok := w.order("cluster", "rollback", "--name=old"); ok || w.sourceKeys()["key /forgotten"] == "" {
+	if _, ok := w.order("migrate", "rollback", "--name=old"); ok || w.sourceKeys()["key /forgotten"] == "" {
 		violated("a rollback has ignored the write of a forgotten client")
 	}
 	w.disconnect()
@@ -283,7 +283,7 @@ func (w *world) forgottenRenewal() {
 		}
 	}(w.etcd.URL(), w.password)
 	time.Sleep(noticed)
-	if _, ok := w.order("cluster", "cutover", "--name=old", "--quiet-for=5s", "--dry-run"); ok {
+	if _, ok := w.order("migrate", "cutover", "--name=old", "--quiet-for=5s", "--dry-run"); ok {
 		violated("a cutover ignores the renewals of a forgotten client")
 	}
 	w.revoke(lease)

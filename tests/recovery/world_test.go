@@ -140,7 +140,7 @@ func (w *world) start() {
 		"--backup-key-file=" + must(members.WriteSecret(w.dir, "key"))}
 	w.startSource()
 	w.startCluster()
-	w.succeed("throughput", "set", "-n", "app", "--prefixes=/app/", "--throughput=100000")
+	w.succeed("rate-limit", "set", "-n", "app", "--prefixes=/app/", "--throughput=100000")
 	w.succeed("audit", "enable", "--reads=/app/")
 	w.connect()
 	w.record(func(state) {})

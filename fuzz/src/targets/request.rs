@@ -42,7 +42,7 @@ use orrery_member::ServingMode;
 use orrery_proto::{
     audit::{AuditSet, BlameRequest},
     capacity::SetCapacityRequest,
-    care::{CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest, SetMembersRequest},
+    care::{CareStatusRequest, HistoryRequest, ResolveRequest, SetMembersRequest},
     command::{Command, command::Operation},
     connect::{
         ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest, ClustersSwitchRequest,
@@ -227,7 +227,6 @@ async fn serve_extensions(path: &str, call: Call) -> Outcome {
         ("Throughput", "Set") => call.plain::<BudgetsSet>().await,
         ("Care", "Status" | "CheckClocks") => call.plain::<CareStatusRequest>().await,
         ("Care", "Resolve") => call.plain::<ResolveRequest>().await,
-        ("Care", "Moment") => call.plain::<MomentRequest>().await,
         ("Care", "History") => call.plain::<HistoryRequest>().await,
         ("Care", "SetMembers") => call.plain::<SetMembersRequest>().await,
         ("Care", "Blame") => call.plain::<BlameRequest>().await,

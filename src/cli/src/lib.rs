@@ -56,11 +56,7 @@ pub enum Invocation<A> {
 pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Invocation<A>, Failure> {
     // Otherwise usage lines would start with the first argument instead of the binary name.
     let command = A::command();
-    let name = match (command.get_name().split_once(' '), arguments.first()) {
-        // A command may have been invoked by an alias.
-        (Some((binary, _)), Some(invoked)) => format!("{binary} {}", invoked.display()),
-        _ => command.get_name().to_owned(),
-    };
+    let name = command.get_name().to_owned();
     let matches = command.bin_name(name).try_get_matches_from(arguments);
     match matches.and_then(|matches| A::from_arg_matches(&matches)) {
         Ok(arguments) => Ok(Invocation::Run(arguments)),

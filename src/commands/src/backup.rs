@@ -133,7 +133,6 @@ impl Status {
                     "target": url, "leader": leader.name, "restorable": mark_json(shipped),
                     "behindSeconds": behind, "checkpoint": mark_json(checkpoint),
                     "restoreTest": mark_json(trial), "errors": errors, "unchecked": unchecked,
-                    "trial": mark_json(trial), "troubles": errors,
                     "history": status.history.map(|history| history.name()),
                 })
             ),

@@ -24,8 +24,7 @@ pub(super) enum Command {
     /// Show each member's size, quota, disk space and retention. Exits with status 1 if a member
     /// does not report them.
     Show(Target),
-    /// Override --quota-backend-bytes or --auto-compaction-retention at all members. Once it was
-    /// used, releases up to 0.2.0 cannot open the members' data.
+    /// Override --quota-backend-bytes or --auto-compaction-retention at all members.
     Set(Set),
     /// Let the members follow their flags again.
     Reset(Reset),
@@ -180,7 +179,7 @@ async fn show(target: &Target) -> Result<String, Failure> {
     });
     match unknown.is_empty() {
         true => Ok(String::new()),
-        false => Err(failed(format!("no response, or an earlier release: {}", unknown.join(", ")))),
+        false => Err(failed(format!("no response: {}", unknown.join(", ")))),
     }
 }
 

@@ -65,8 +65,7 @@ struct Set {
     dry_run: bool,
 
     /// Store no list unless one is stored already, or a member must be removed, readmitted, or
-    /// added to a restored cluster. Once a list was stored, releases before 0.2.0 cannot open the
-    /// members' data.
+    /// added to a restored cluster.
     #[arg(long)]
     if_needed: bool,
 

@@ -35,7 +35,7 @@ pub(super) enum Command {
     /// back to the read index or does not report.
     Show(Options),
     /// Change the read mode of all members. Exits with status 1 if a member falls back to the read
-    /// index. Once it was changed, releases up to 0.2.0 cannot open the members' data.
+    /// index.
     Set(Set),
 }
 
@@ -137,9 +137,10 @@ impl Set {
 
     /// Fails unless the change can be made, and the members' clocks allow the mode.
     fn check(&self, before: &Report) -> Result<(), Failure> {
-        let silent = before.unknown.iter().map(|name| {
-            format!("{} is unreachable or runs an earlier release", orrery_values::escape(name))
-        });
+        let silent = before
+            .unknown
+            .iter()
+            .map(|name| format!("{} is unreachable", orrery_values::escape(name)));
         let mut objections = Vec::from_iter(silent);
         if self.activates_format(before) && !objections.is_empty() {
             let objections = objections.join("; ");
@@ -217,10 +218,8 @@ impl Report {
     fn problem(&self) -> Option<String> {
         let affected = self.members.iter().filter(|(_, status)| !status.fallback.is_empty());
         let affected = Vec::from_iter(affected.map(|(name, _)| name.clone()));
-        let groups = [
-            ("no response, or an earlier release", &self.unknown),
-            ("falling back to the read index", &affected),
-        ];
+        let groups =
+            [("no response", &self.unknown), ("falling back to the read index", &affected)];
         let groups = groups.into_iter().filter(|(_, names)| !names.is_empty());
         let texts = groups.map(|(what, names)| format!("{what}: {}", names.join(", ")));
         texts.reduce(|first, second| format!("{first}; {second}"))

@@ -1,10 +1,5 @@
 //! `orrery upgrade check`: preflight checks for a rolling upgrade, run with the new binary.
 
-mod health;
-mod rollback;
-
-use std::collections::BTreeMap;
-
 use clap::Args;
 use serde_json::json;
 use tonic::Code;
@@ -30,6 +25,13 @@ use orrery_proto::{
 use orrery_raft::PROMOTE_LAG_MAX;
 use orrery_server::config;
 
+/// How to return to the previous release, which supports every command format of this one.
+const ROLLBACK: &str = "To roll back, do the same with the old binary. For 0.3.0, move each \
+                        member's\n  files out of member/ first: CHANGELOG.md#return-to-030\n";
+
+// A new format ends the rollback once it is active, which the advice must then say.
+const _: () = assert!(Format::NEWEST.0 == Format::PREVIOUS_RELEASE.0, "update ROLLBACK");
+
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
@@ -43,13 +45,8 @@ pub(crate) struct Arguments {
 #[derive(Default)]
 struct UpgradeCheck {
     regions: RegionsShowResponse,
-    /// Members running 0.1.0 neither report their status nor relay that of others.
     statuses: Vec<MemberCare>,
-    /// The known conditions, by member id.
-    conditions: BTreeMap<u64, Condition>,
     alarms: Vec<String>,
-    /// Names of the members that could not be checked.
-    unresponsive: Vec<String>,
 }
 
 impl Arguments {
@@ -62,17 +59,9 @@ impl Arguments {
             }
             _ => rpc_failure(status),
         })?;
-        let status = cluster.full_status(Default::default()).await?.unwrap_or_default();
-        let (statuses, unresponsive) = (status.members, status.unresponsive);
-        let conditions = health::conditions(&cluster, &self.connection, &statuses).await?;
+        let statuses = cluster.status(Default::default()).await?.unwrap_or_default();
         let alarms = cluster.initial_status.errors;
-        let check = UpgradeCheck {
-            regions: regions.into_inner(),
-            statuses,
-            conditions,
-            alarms,
-            unresponsive,
-        };
+        let check = UpgradeCheck { regions: regions.into_inner(), statuses, alarms };
         let blockers = check.blockers();
         let mut report = Report::new(self.output.format);
         print(&report.fields(check.report(&blockers), &check.json(&blockers)));
@@ -88,18 +77,6 @@ impl UpgradeCheck {
         self.statuses.iter().find(|status| status.id == member.id)
     }
 
-    /// Earlier releases name no unresponsive member, but 0.1.0 cannot follow a later format.
-    fn is_unresponsive(&self, member: &RegionMember) -> bool {
-        let is_later = |status: &MemberCare| Format::from_wire(status.noted_format) > Format::FIRST;
-        self.unresponsive.contains(&member.display_name())
-            || self.status(member).is_none() && self.statuses.iter().any(is_later)
-    }
-
-    /// Returns whether the member is running, but reports no status.
-    fn runs_first_release(&self, member: &RegionMember) -> bool {
-        self.status(member).is_none() && member.connected && !self.is_unresponsive(member)
-    }
-
     fn blockers(&self) -> Vec<String> {
         let mut blockers = self.alarms.clone();
         if !self.regions.leader_answered {
@@ -111,16 +88,18 @@ impl UpgradeCheck {
                 blockers.push(format!("{name} is not connected to the leader"));
             } else if member.lag > PROMOTE_LAG_MAX {
                 blockers.push(format!("{name} is {} entries behind", member.lag));
-            } else if self.is_unresponsive(member) {
-                blockers.push(format!("{name} does not report whether it could restart"));
+            } else if self.status(member).is_none() {
+                blockers.push(format!("{name} does not report whether it could restart: it is stalled, or older than 0.3.0"));
             }
-        }
-        for member in &self.regions.members {
-            let fault = self.conditions.get(&member.id).filter(|c| **c != Condition::Healthy);
-            blockers.extend(fault.map(|c| format!("{} {}", member.display_name(), c.describe())));
         }
         for status in &self.statuses {
             let MemberCare { name, noted_format, store_format, flags, damage, backup, .. } = status;
+            if Format::from_wire(status.format) < Format::PREVIOUS_RELEASE {
+                blockers
+                    .push(format!("{name} runs a release before 0.3.0; upgrade to 0.3.0 first"));
+            }
+            let fault = status.health.map(|h| h.condition()).filter(|c| *c != Condition::Healthy);
+            blockers.extend(fault.map(|fault| format!("{name} {}", fault.describe())));
             if Format::from_wire(*noted_format) > Format::NEWEST
                 || orrery_storage::Format::from_number((*store_format).into()).is_none()
             {
@@ -146,30 +125,12 @@ impl UpgradeCheck {
 
     fn advice(&self) -> Vec<String> {
         let mut notes = Vec::new();
-        for member in &self.regions.members {
-            let name = member.display_name();
-            if !self.conditions.contains_key(&member.id) {
-                notes.push(format!(
-                    "{name} does not report its health; a stalled disk would not show"
-                ));
-            }
-            let Some(status) = self.status(member) else {
-                let note = format!("{name} does not report its flags; all 0.1.0 flags are valid");
-                notes.extend(self.runs_first_release(member).then_some(note));
-                continue;
-            };
+        for status in &self.statuses {
+            let name = &status.name;
             let weakness = status.encryption.iter().map(|status| &status.weak_master_key);
             notes.extend(weakness.filter(|weakness| !weakness.is_empty()).map(|weakness| {
                 format!("{name} has a weak master key; rotate it after the upgrade: {weakness}")
             }));
-            if status.health.is_none()
-                && (status.encryption.is_some() || !status.backup_to.is_empty())
-            {
-                notes.push(format!(
-                    "{name} does not check keys.json or its backup key file; do that before it \
-                     stops. Its key files must not be PEM files"
-                ));
-            }
             let advice = status.flags.iter().filter_map(|flag| config::advice(flag));
             notes.extend(advice.map(|advice| format!("{name}: {advice}")));
         }
@@ -208,11 +169,10 @@ impl UpgradeCheck {
         json!({
             "ready": blockers.is_empty(),
             "binary": version::json(),
-            "program": version::json(),
             "members": self.restart_order().into_iter().map(member).collect::<Vec<_>>(),
             "problems": blockers,
             "advice": self.advice(),
-            "downgrade": self.rollback_advice(),
+            "downgrade": ROLLBACK,
         })
     }
 
@@ -252,7 +212,7 @@ impl UpgradeCheck {
             orrery_storage::Format::NEWEST as u32,
             list("Blockers", blockers),
             list("Notes", &self.advice()),
-            self.rollback_advice()
+            ROLLBACK
         )
     }
 }
@@ -260,10 +220,10 @@ impl UpgradeCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use orrery_proto::encryption::EncryptionStatus;
+    use orrery_proto::{encryption::EncryptionStatus, health::MemberHealthState};
 
     #[test]
-    fn reports_blockers_restart_order_and_rollback() {
+    fn reports_blockers_and_restart_order() {
         let member = |id, name: &str| RegionMember {
             id,
             name: name.into(),
@@ -288,18 +248,17 @@ mod tests {
             }),
             ..Default::default()
         };
-        let check = UpgradeCheck {
-            regions,
-            statuses: vec![newer],
-            conditions: [(1, Condition::Starting)].into(),
-            ..Default::default()
-        };
+        let mut health = MemberHealthState::default();
+        health.set_condition(Condition::Starting);
+        let newer = MemberCare { health: Some(health), ..newer };
+        let older = MemberCare { id: 3, name: "c".into(), format: 8, ..Default::default() };
+        let check = UpgradeCheck { regions, statuses: vec![newer, older], ..Default::default() };
         let report = check.report(&check.blockers());
         for expected in [
             "c is 5000 entries behind",
             "cannot open the data of a",
             "a has not caught up since it started",
-            "b does not report its health",
+            "c runs a release before 0.3.0; upgrade to 0.3.0 first",
             "b does not report whether it could restart",
             "a has --warp-drive, which",
             "a: --enable-v2 is no longer",

@@ -34,7 +34,7 @@ enum Endpoint {
 /// Directed links, as pairs of member IDs.
 type Links = BTreeSet<(u64, u64)>;
 
-/// Guesses an unspecified cause from the message. Releases up to 0.2.0 send no cause, and the
+/// Guesses an unspecified cause from the message. The
 /// HTTP/2 library keeps only the message of an I/O error.
 fn or_from_message(cause: Cause, error: &str) -> Cause {
     if cause != Cause::Unspecified {

@@ -23,12 +23,6 @@ pub(super) fn check(cluster: &Cluster<'_>) -> Vec<Finding> {
     let is_silent = |m: &ClusterMember<'_>| m.report.is_none() && cluster.is_alive(m) == Some(true);
     let is_limited = |m: &ClusterMember<'_>| m.report.is_some_and(|report| report.care.is_none());
     let silent = finding(&is_silent, Warning, "Add it to `--endpoints`, or raise `--timeout`.");
-    let limited = finding(&is_limited, Note, "etcd and releases before 0.2.0 do not report them.");
-    let unchecked_keys = cluster.reporting().filter_map(|(member, report)| {
-        let is_unchecked = report.care.as_ref()?.encryption.as_ref()?.check_age_ms.is_none();
-        let message = format!("{} reports no check of its stored keys.", member.name);
-        let fix = "Upgrade all members: release 0.2.0 detects neither a lost nor a weak key.";
-        is_unchecked.then(|| Finding::new(Note, Code::ChecksSkipped, message, fix))
-    });
-    silent.into_iter().chain(limited).chain(unchecked_keys).collect()
+    let limited = finding(&is_limited, Note, "etcd does not report them.");
+    silent.into_iter().chain(limited).collect()
 }

@@ -93,7 +93,7 @@ pub(super) struct Arguments {
     from: Option<PathBuf>,
 
     /// Saved history of another server's run, to compare with in the report.
-    #[arg(long = "compare", visible_alias = "beside", value_name = "FILE")]
+    #[arg(long = "compare", value_name = "FILE")]
     beside: Option<PathBuf>,
 
     /// Output format (table, json).

@@ -74,8 +74,9 @@ impl AdminRpcHandler {
         let resp = match (self.admin(), req.query) {
             (Some(admin), Some(query)) => admin.handle(from, query).await,
             (None, _) => Err(Error::Stopped),
+            // A later release may send a query that this one lacks, and reads this field.
             (_, None) => Ok(AdminPeerReply {
-                error: AdminRpcError::Unsupported.to_string(),
+                error: orrery_requests::peer_rpc::request::UNKNOWN.to_owned(),
                 is_unsupported: true,
                 ..Default::default()
             }),
@@ -189,12 +190,6 @@ impl Admin {
         self.joins.forward_set_members(req).await
     }
 
-    /// Resolves a point in time to a mark, for clients of earlier releases.
-    pub async fn mark_at(&self, unix_ms: i64) -> Option<Mark> {
-        let coverage = self.clock.resolve(ResolveRequest { unix_ms, ago_ms: None }).await.ok()?;
-        coverage.state(false, "").ok()
-    }
-
     /// Returns a page of a key's version history.
     ///
     /// # Errors
@@ -233,7 +228,7 @@ impl Admin {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             format: formats.newest().to_wire(),
             noted_format: formats.persisted().to_wire(),
-            store_format: u32::try_from(settings.store_format).unwrap_or_default(),
+            store_format: orrery_storage::Format::NEWEST as u32,
             flags: options.flags.clone(),
             health: Some(self.status.health().summary()),
             damage: self.integrity.corruption().unwrap_or_default(),
@@ -261,7 +256,6 @@ impl AdminService for Admin {
                     resp.status = Some(MemberCare { backup, ..self.local_status() });
                 }
                 Query::Status(_) => resp.status = Some(self.local_status()),
-                Query::Moment(req) => resp.moment = self.mark_at(req.unix_ms).await,
                 Query::Clock(_) => resp.now = Some(self.ctx.raft.clock().now()),
                 Query::Coverage(req) => resp.coverage = Some(self.clock.coverage(req).await?),
                 Query::Read(name) => self.backup.check_readable(&name).await?,

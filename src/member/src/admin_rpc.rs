@@ -1,7 +1,4 @@
 //! Admin RPCs, through which members coordinate backup, integrity checks, clock checks and joins.
-//!
-//! No request requires a new peer format: callers skip members of older releases that do not
-//! support one.
 
 mod join_policy;
 mod key_file;
@@ -68,9 +65,6 @@ pub(crate) struct AdminContext {
 /// The reason an admin RPC to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AdminRpcError {
-    /// Releases up to 0.2.0 send and match only this message, so it must not change.
-    #[error("its release does not know this")]
-    Unsupported,
     #[error("no response")]
     NoResponse,
     #[error("{0}")]
@@ -125,7 +119,7 @@ impl AdminContext {
         let responses = self.broadcast(Query::Status(Default::default()), RPC_TIMEOUT).await;
         let has_responded = |id: &MemberId| {
             let resp = responses.iter().find(|(member, _)| member == id);
-            matches!(resp, Some((_, Ok(_) | Err(AdminRpcError::Unsupported))))
+            matches!(resp, Some((_, Ok(_))))
         };
         let members = self.members();
         let silent = members.ids().filter(|id| !has_responded(id)).map(|id| members.name(id));
@@ -150,14 +144,8 @@ impl AdminContext {
         }
         let req = Box::new(AdminPeerRequest { query: Some(query) });
         match request::call(raft.peers(), member, req, timeout).await {
-            Ok(resp) if resp.is_unsupported => Err(AdminRpcError::Unsupported),
             Ok(resp) if resp.error.is_empty() => Ok(*resp),
-            // From a release up to 0.2.0.
-            Ok(resp) if resp.error.ends_with(&AdminRpcError::Unsupported.to_string()) => {
-                Err(AdminRpcError::Unsupported)
-            }
             Ok(resp) => Err(AdminRpcError::Failed(resp.error)),
-            Err(error) if request::is_unsupported(&error) => Err(AdminRpcError::Unsupported),
             Err(_) => Err(AdminRpcError::NoResponse),
         }
     }

@@ -163,7 +163,7 @@ impl Admission {
         }
         let charge =
             self.limiter.acquire(&self.limiter.payer(creds, &caller.user), request).await?;
-        // Apply does not recheck on a standby, or while a member runs an earlier release.
+        // Apply does not recheck on a standby, or until the quotas are exact.
         let is_final = || !self.limiter.are_quotas_exact() || !self.router.stage().accepts_writes();
         if let Some((write, charge)) = request.write().zip(charge.as_ref()).filter(|_| is_final()) {
             charge.meter().scope(self.limiter.check_quotas(write)).await?;

@@ -97,7 +97,6 @@ impl ClusterClock {
     }
 
     /// Returns whether `member`'s clock agrees with the local one, or `None` without a response.
-    /// Earlier releases lack this RPC and count as agreeing.
     async fn clock_agrees(&self, member: MemberId) -> Option<bool> {
         if !self.ctx.is_connected(member) {
             return None;
@@ -107,8 +106,7 @@ impl ClusterClock {
             Ok(resp) => {
                 Some((sent - DRIFT_MAX_MS..=now_ms() + DRIFT_MAX_MS).contains(&resp.now?.unix_ms))
             }
-            Err(AdminRpcError::Unsupported) => Some(true),
-            Err(AdminRpcError::NoResponse | AdminRpcError::Failed(_)) => None,
+            Err(_) => None,
         }
     }
 
@@ -122,7 +120,6 @@ impl ClusterClock {
         let leader = (*ctx.raft.leader().borrow()).ok_or(Error::Timeout)?;
         let now = match ctx.call(leader, Query::Clock(ClockRequest {}), RPC_TIMEOUT * 3).await {
             Ok(resp) => resp.now,
-            Err(AdminRpcError::Unsupported) => None,
             Err(_) => return Err(Error::Timeout),
         };
         ctx.reader.wait_fresh(Freshness::Linearizable, None).await?;

@@ -120,7 +120,7 @@ impl Migrations {
         let resp = loop {
             match self.leader.call_idempotent(req.clone(), ADMIN_TIMEOUT).await {
                 Err(LeaderError::NoLeader | LeaderError::ConnectionLost) => retry.wait().await?,
-                resp => break resp?.ok_or(Error::UnsupportedByPeers)?,
+                resp => break resp?,
             }
         };
         resp.response.ok_or(Error::Refused(resp.refusal))

@@ -39,6 +39,9 @@ impl Format {
     /// Adds the leader lease and commit wait.
     pub const READ_MODES: Format = Format(10);
 
+    /// The newest format of release 0.3.0, the oldest one that may run in a cluster with this one.
+    pub const PREVIOUS_RELEASE: Format = Format::READ_MODES;
+
     /// The newest format that this release supports.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 
@@ -53,10 +56,8 @@ impl Format {
 
     /// Returns what an operator must know about a change that activates this format.
     pub fn notice(self) -> String {
-        let release = if self > Format::AUDIT { "0.2.0" } else { "0.1.0" };
         format!(
-            "this change activates command format {self} for good, which rules out a rollback to \
-             release {release}"
+            "this change activates command format {self} for good; releases without it can no longer open the data"
         )
     }
 }

@@ -124,9 +124,9 @@ pub mod care {
         BackupPart, BackupStatus, CareStatusRequest, CareStatusResponse, Clock, ClockRequest,
         CommandHeader, Coverage, CoverageRequest, DigestRequest, HistoryIdentity, HistoryRequest,
         HistoryResponse, JoinReply, JoinRequest, KeyVersion, KindDigest, LeaveRequest, Mark,
-        MemberCare, Mismatch, MomentRequest, ReportRequest, ResolveRequest, SetMembersRequest,
-        SetMembersResponse, StalledDependency, Stamp, admin_peer_request, care_client, care_server,
-        history_identity, stalled_dependency,
+        MemberCare, Mismatch, ReportRequest, ResolveRequest, SetMembersRequest, SetMembersResponse,
+        StalledDependency, Stamp, admin_peer_request, care_client, care_server, history_identity,
+        stalled_dependency,
     };
 }
 

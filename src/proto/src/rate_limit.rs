@@ -174,7 +174,7 @@ impl Budgets {
             |list: fn(&Container) -> &Vec<String>| self.containers.iter().flat_map(list).cloned();
         let admins = || self.admins.clone();
         check_distinct("database", self.databases.iter().map(|db| db.name.clone()))?;
-        check_distinct("container", self.containers.iter().map(Container::full_name))?;
+        check_distinct("tenant", self.containers.iter().map(Container::full_name))?;
         check_distinct("user or admin", all(|c| &c.users).chain(admins()))?;
         check_distinct("certificate or admin", all(|c| &c.certificates).chain(admins()))?;
         check_distinct("prefix", all(|c| &c.prefixes))?;

@@ -19,6 +19,7 @@ pub type PersistFormat = Arc<dyn Fn(Format) -> io::Result<()> + Send + Sync>;
 #[derive(Clone)]
 pub struct Formats {
     newest: Format,
+    oldest_peer: Format,
     persisted: Arc<AtomicU16>,
     persist: PersistFormat,
 }
@@ -26,7 +27,18 @@ pub struct Formats {
 impl Formats {
     /// Creates the state for a binary that supports up to `newest`, with `persisted` on disk.
     pub fn new(newest: Format, persisted: Format, persist: PersistFormat) -> Formats {
-        Formats { newest, persisted: Arc::new(AtomicU16::new(persisted.0)), persist }
+        let persisted = Arc::new(AtomicU16::new(persisted.0));
+        Formats { newest, oldest_peer: Format::FIRST, persisted, persist }
+    }
+
+    /// Refuses peers that do not support `format`.
+    pub fn with_oldest_peer(self, format: Format) -> Formats {
+        Formats { oldest_peer: format, ..self }
+    }
+
+    /// Returns whether this member works with a peer whose newest format is `newest`.
+    pub(crate) fn admits_peer(&self, newest: Format) -> bool {
+        newest.max(Format::FIRST) >= self.oldest_peer
     }
 
     /// Returns the newest format that this binary supports.

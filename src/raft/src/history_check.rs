@@ -171,8 +171,6 @@ impl HistoryCheck {
             match self.0.peers.call_typed(peer, request, timeout).await {
                 Ok(reply::Reply::History(history)) => self.receive(peer, history),
                 Ok(_) => return Err(PeerError::WrongReply),
-                // The peer runs an older release without this request.
-                Err(PeerError::Failed(_)) => (),
                 Err(error) => return Err(error),
             }
             let connection = connection.or_else(|| self.0.peers.connected(peer));

@@ -135,7 +135,7 @@ struct Inner {
     idle_timeout: IdleTimeout,
     is_commit_blocked: Arc<AtomicBool>,
     peers: Mutex<BTreeMap<MemberId, Peer>>,
-    incoming: InboundConnections,
+    incoming: Arc<InboundConnections>,
     /// Limits logging of failed handshakes to 1 line per second.
     log_limiter: LogRateLimiter,
     /// Notified whenever a control connection is established.
@@ -173,7 +173,7 @@ impl Peers {
             is_commit_blocked: Arc::default(),
             options,
             peers: Mutex::default(),
-            incoming: InboundConnections::default(),
+            incoming: Arc::default(),
             log_limiter: LogRateLimiter::default(),
             established: Arc::default(),
             stop: CancellationToken::new(),
@@ -443,6 +443,7 @@ impl Inner {
             tls: self.options.tls.clone(),
             filter: Arc::clone(&self.options.filter),
             formats: self.options.formats.clone(),
+            incoming: Arc::clone(&self.incoming),
             config: self.config(),
             metrics: self.metrics(target),
         }

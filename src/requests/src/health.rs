@@ -240,7 +240,6 @@ impl HealthMonitor {
     }
 
     async fn ask(&self, id: MemberId) {
-        // An earlier release rejects the request, which still shows that the link works.
         let reply = request::call(self.0.raft.peers(), id, self.report(), EXCHANGE_TIMEOUT).await;
         self.tracker().end_exchange(id, reply.ok());
     }

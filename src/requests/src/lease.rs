@@ -149,7 +149,7 @@ impl Leases {
 }
 
 /// Renews a batch of leases with one request. Any lease that is not renewed falls back to an
-/// unbatched renewal, the only kind that a 0.1.0 leader supports.
+/// unbatched renewal, which waits and retries.
 async fn renew_batch(leader: LeaderClient, batch: Vec<PendingRenewal>, timeout: Duration) {
     let ids = batch.iter().map(|(id, _)| id.get()).collect();
     let call = leader.call_idempotent(LeasesRenew { ids }, leader.plus_failover(timeout));

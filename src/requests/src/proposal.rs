@@ -238,7 +238,6 @@ impl Proposer {
                 }
                 Ok(ProposalOutcome::Unknown) => return Err(Error::TimeoutLeaderFail),
                 Ok(ProposalOutcome::Overloaded) => return Err(Error::TooManyRequests),
-                Ok(ProposalOutcome::ConnectionLost) => return Err(Error::TimeoutConnectionLost),
                 Ok(ProposalOutcome::NotProposed) => {
                     redirect::cancel_effect();
                     if self.0.raft.is_stopped() {

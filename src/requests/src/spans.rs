@@ -144,8 +144,7 @@ pub fn for_peer_request(request: &mut Request) -> Vec<Span> {
         return Vec::new();
     }
     match request {
-        Request::Propose(propose)
-        | Request::ProposeOnce(ProposeOnce { propose: Some(propose), .. }) => {
+        Request::ProposeOnce(ProposeOnce { propose: Some(propose), .. }) => {
             let contexts = propose.traces.iter_mut().map(|trace| &mut trace.context);
             contexts.filter_map(|context| child_span("propose", context)).collect()
         }

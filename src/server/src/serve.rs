@@ -107,7 +107,7 @@ fn start(
     // Reads FAILPOINTS; a no-op except in test builds.
     let _failpoints = fail::FailScenario::setup();
     for (name, action) in fail::list() {
-        warn!(name, action, what = action, "failpoint enabled by FAILPOINTS");
+        warn!(name, action, "failpoint enabled by FAILPOINTS");
     }
     loop {
         let quarantine =

@@ -85,9 +85,6 @@ settings! {
             "Raise NOSPACE below this many free disk bytes. 0 means 1/8 of the disk, up to 512 MiB; negative disables it.";
         auto_disarm_nospace: bool = "false",
             "Disarm this member's NOSPACE alarm automatically once space is available.";
-        store_format: u64 = "2",
-            "On-disk store format, 1 or 2; the store is converted at startup. Downgrading to \
-             0.1.0 needs 1.";
         adopt_etcd_data: bool = "false",
             "Take over an etcd data directory at --data-dir in place, keeping its member and \
              cluster IDs.";

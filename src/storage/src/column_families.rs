@@ -29,7 +29,7 @@ const AFTER_REVISIONS: [u8; 1] = [Table::Revisions as u8 + 1];
 /// The column family layout. Row encodings, and therefore snapshots, are the same in all formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// The only format that release 0.1.0 can open.
+    /// One column family. It is converted when it is opened.
     One = 1,
     Two = 2,
 }
@@ -70,8 +70,8 @@ impl Families {
     }
 
     /// Returns the families for a new database.
-    pub(super) fn for_new(format: Format) -> Families {
-        Families((format == Format::Two).then(|| RevisionsCf::new(REVISIONS.to_vec())))
+    pub(super) fn for_new() -> Families {
+        Families(Some(RevisionsCf::new(REVISIONS.to_vec())))
     }
 
     /// Returns the families that upgrade `db` from format 1 to format 2.

@@ -155,10 +155,8 @@ impl Directory {
             let mut temp = AtomicFile::create(&next, 0o600)?;
             let file = &mut temp.file;
             step("next CURRENT created");
-            match if is_encrypted { ENCRYPTED_TAG } else { "" } {
-                "" if format == Format::One => writeln!(file, "{PREFIX}{number}")?,
-                tag => writeln!(file, "{PREFIX}{number}{FORMAT_TAG}{}{tag}", format as u64)?,
-            }
+            let tag = if is_encrypted { ENCRYPTED_TAG } else { "" };
+            writeln!(file, "{PREFIX}{number}{FORMAT_TAG}{}{tag}", format as u64)?;
             temp.commit(&self.path.join(CURRENT), IfExists::Replace, &mut *step)
         };
         replace().map_err(|error| files_error(&self.path, &error))

@@ -20,8 +20,6 @@ pub(super) const MEMORY_DIR: &str = "/proc";
 /// Opens and creates the generations at one location.
 pub(super) struct Engine {
     backend: Backend,
-    /// The format of newly created generations.
-    pub(super) format: Format,
     /// Empty unless files may be encrypted.
     pub(super) keys: Keyring,
     pub(super) tuning: Tuning,
@@ -34,7 +32,7 @@ enum Backend {
 }
 
 impl Engine {
-    pub(super) fn new(location: Location<'_>, format: Format) -> Result<Engine, Error> {
+    pub(super) fn new(location: Location<'_>) -> Result<Engine, Error> {
         let (dir, keys) = match location {
             Location::Directory(path) => (Some(path), Keyring::default()),
             Location::WithKeys(path, keys) => (Some(path), keys.clone()),
@@ -44,7 +42,7 @@ impl Engine {
             Some(path) => Backend::Directory(Directory::open(path, &keys)?),
             None => Backend::Memory,
         };
-        Ok(Engine { backend, format, keys, tuning: Tuning::new(dir), backlog_task: Arc::default() })
+        Ok(Engine { backend, keys, tuning: Tuning::new(dir), backlog_task: Arc::default() })
     }
 
     pub(super) fn mark_decrypted(&self) -> Result<(), Error> {
@@ -54,7 +52,7 @@ impl Engine {
         }
     }
 
-    /// Opens the current generation, upgrading it if it is older than this engine's format. Calls
+    /// Opens the current generation, upgrading it if it has an older format. Calls
     /// `step` at each crash point of the upgrade.
     pub(super) fn open_current(
         &self,
@@ -99,22 +97,20 @@ impl Engine {
         self.upgrade(self.open(&options, path, number)?, saved, step)
     }
 
-    /// Upgrades a generation to this engine's format. `saved` is the format recorded in `CURRENT`.
+    /// Upgrades a generation to the newest format. `saved` is the format recorded in `CURRENT`.
     fn upgrade(
         &self,
         mut generation: Generation,
         saved: Format,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<Generation, Error> {
-        let actual = generation.families.format();
-        let format = if actual == Format::Two { actual } else { self.format };
         // Update `CURRENT` first, so that older releases can no longer open the store.
         if let Backend::Directory(dir) = &self.backend
-            && saved != format
+            && saved != Format::NEWEST
         {
-            dir.set_current((generation.number(), format), step)?;
+            dir.set_current((generation.number(), Format::NEWEST), step)?;
         }
-        if actual != format {
+        if generation.families.format() == Format::One {
             generation.add_family(&self.tuning.revisions_cf())?;
             step("family added");
         }
@@ -145,6 +141,10 @@ impl Engine {
 
     /// Creates an empty generation without making it current.
     pub(super) fn create(&self, number: u64) -> Result<Generation, Error> {
+        self.create_with(number, Families::for_new())
+    }
+
+    pub(super) fn create_with(&self, number: u64, families: Families) -> Result<Generation, Error> {
         let path = match &self.backend {
             Backend::Directory(dir) => {
                 let path = dir.generation(number);
@@ -161,9 +161,7 @@ impl Engine {
         options.create_missing_column_families(true);
         options.set_error_if_exists(true);
         let dir = path.as_deref().unwrap_or(Path::new(MEMORY_DIR));
-        let families = Families::for_new(self.format);
-        let db =
-            DB::open_cf_descriptors(&options, dir, self.tuning.descriptors(&families, self.format));
+        let db = DB::open_cf_descriptors(&options, dir, self.tuning.descriptors(&families));
         let db = db.map_err(|error| open_error(dir, &error))?;
         let generation =
             Generation::new(db, families, path, number, self.backlog_task.clone()).init()?;
@@ -173,7 +171,7 @@ impl Engine {
 
     fn open(&self, options: &Options, path: PinnedPath, number: u64) -> Result<Generation, Error> {
         let families = Families::list(options, &path)?;
-        let cfs = self.tuning.descriptors(&families, self.format);
+        let cfs = self.tuning.descriptors(&families);
         let db = DB::open_cf_descriptors(options, &path, cfs);
         let db = db.map_err(|error| open_error(&path, &error))?;
         let generation =
@@ -193,7 +191,7 @@ impl Engine {
         number: u64,
     ) -> Result<Generation, Error> {
         let families = Families::list(options, &path)?;
-        let cfs = self.tuning.descriptors(&families, self.format);
+        let cfs = self.tuning.descriptors(&families);
         let db = DB::open_cf_descriptors_read_only(options, &path, cfs, false);
         let db = db.map_err(|error| open_error(&path, &error))?;
         Ok(Generation::new(db, families, Some(path), number, self.backlog_task.clone()))
@@ -203,7 +201,7 @@ impl Engine {
     pub(super) fn open_uncached(&self, number: u64) -> Result<Option<Generation>, Error> {
         let Backend::Directory(dir) = &self.backend else { return Ok(None) };
         dir.current()?;
-        let engine = Engine::new(Location::Memory, self.format)?;
+        let engine = Engine::new(Location::Memory)?;
         engine.open_read_only(&self.options()?, dir.generation(number), number).map(Some)
     }
 

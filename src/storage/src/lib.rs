@@ -175,13 +175,14 @@ pub trait Rows {
 }
 
 impl Storage {
-    /// Opens the store in the newest format, creating it if needed.
+    /// Opens the store and converts it to the newest format, which is nearly instant. Creates it if
+    /// needed.
     ///
     /// # Errors
     /// Fails with [`Error::CorruptFiles`] if the directory is inconsistent, and with
     /// [`Error::Files`] if it cannot be used or has a newer format.
     pub fn open(location: Location<'_>) -> Result<Storage, Error> {
-        Storage::open_as(location, Format::NEWEST)
+        Storage::open_observed(location, &mut |_| ())
     }
 
     /// Opens a store for temporary data in an empty directory. Its key is stored nowhere, so files
@@ -190,21 +191,14 @@ impl Storage {
         Storage::open(Location::WithKeys(dir, &Keyring::ephemeral()))
     }
 
-    /// Opens the store and converts it to `format`. An upgrade is nearly instant; a downgrade
-    /// copies the store, which temporarily doubles its size.
-    pub fn open_as(location: Location<'_>, format: Format) -> Result<Storage, Error> {
-        Storage::open_observed(location, format, &mut |_| ())
-    }
-
     /// Calls `step` at each crash point of a conversion.
     fn open_observed(
         location: Location<'_>,
-        format: Format,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<Storage, Error> {
-        let engine = Engine::new(location, format)?;
+        let engine = Engine::new(location)?;
         let generation = engine.open_current(step)?;
-        Storage::new(engine, generation, step)
+        Ok(Storage::new(engine, generation))
     }
 
     /// Opens a store with missing files, such as a copy taken while it was open, at the latest
@@ -217,31 +211,18 @@ impl Storage {
     /// returns false.
     pub fn open_partial(
         location: Location<'_>,
-        format: Format,
         can_replay: impl FnOnce(LogId) -> bool,
     ) -> Result<Storage, Error> {
-        let engine = Engine::new(location, format)?;
+        let engine = Engine::new(location)?;
         let generation = engine.open_partial(can_replay)?;
-        Storage::new(engine, generation, &mut |_| ())
+        Ok(Storage::new(engine, generation))
     }
 
-    /// Creates the handle. Downgrades by copying if the generation is newer than the engine's
-    /// format.
-    fn new(
-        engine: Engine,
-        generation: Generation,
-        step: &mut dyn FnMut(&'static str),
-    ) -> Result<Storage, Error> {
-        let is_downgrade = generation.families.format() != engine.format;
+    fn new(engine: Engine, generation: Generation) -> Storage {
         let last_gen = AtomicU64::new(generation.number());
         let current = ArcSwap::from_pointee(generation);
         let inner = Arc::new(Inner { latest: Arc::default(), engine, current, last_gen });
-        let storage = Storage { inner, scope: Scope::Everything };
-        if is_downgrade {
-            let snapshot = storage.snapshot();
-            storage.import_from(&snapshot)?.finish_observed(&snapshot.position()?, step)?;
-        }
-        Ok(storage)
+        Storage { inner, scope: Scope::Everything }
     }
 
     /// Restricts the store to `scope`; imports skip all other rows. Must be called before the first

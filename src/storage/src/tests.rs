@@ -169,17 +169,15 @@ fn partial_copy_opens_at_last_complete_state() {
     assert!(matches!(err, Error::CorruptFiles(_)), "{err}");
 
     let mut last_applied = None;
-    let result =
-        Storage::open_partial(Location::Directory(copy.path()), Format::NEWEST, |applied| {
-            last_applied = Some(applied);
-            false
-        });
+    let result = Storage::open_partial(Location::Directory(copy.path()), |applied| {
+        last_applied = Some(applied);
+        false
+    });
     assert!(matches!(result.err().unwrap(), Error::Files { .. }));
     assert_eq!(last_applied, position(3).applied);
     assert_eq!(files(copy.path()), files(before.path()), "files must be unchanged");
 
-    let recovered =
-        Storage::open_partial(Location::Directory(copy.path()), Format::NEWEST, |_| true).unwrap();
+    let recovered = Storage::open_partial(Location::Directory(copy.path()), |_| true).unwrap();
     assert_eq!(recovered.snapshot().position().unwrap(), position(3));
     assert_eq!(recovered.durable(), position(3).applied);
     assert_eq!(rows(&recovered), expected);

@@ -92,18 +92,14 @@ impl Tuning {
         options
     }
 
-    /// Returns the descriptors of `families` for a store whose target format is `format`.
-    pub(super) fn descriptors(
-        &self,
-        families: &Families,
-        format: Format,
-    ) -> Vec<ColumnFamilyDescriptor> {
-        let main = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.default_cf(format));
+    /// Returns the descriptors of `families`.
+    pub(super) fn descriptors(&self, families: &Families) -> Vec<ColumnFamilyDescriptor> {
+        let main = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.default_cf());
         let revisions = |name| ColumnFamilyDescriptor::new(name, self.revisions_cf());
         [main].into_iter().chain(families.revisions().map(revisions)).collect()
     }
 
-    fn default_cf(&self, format: Format) -> Options {
+    fn default_cf(&self) -> Options {
         let mut blocks = self.blocks();
         // Rows are small, so an SST's filter is 1 MB or more. Without partitioning, every cache
         // miss would read the whole filter.
@@ -122,12 +118,10 @@ impl Tuning {
         let none = DBCompressionType::None;
         let lz4 = DBCompressionType::Lz4;
         options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
-        if format == Format::Two {
-            // This column family holds no user values. Its base level is rewritten every 4 flushes,
-            // so the level must not be much larger than those flushes.
-            options.set_max_bytes_for_level_base(self.unit.times(1));
-            options.set_target_file_size_base(self.unit.times(1) / 4);
-        }
+        // This column family holds no user values. Its base level is rewritten every 4 flushes,
+        // so the level must not be much larger than those flushes.
+        options.set_max_bytes_for_level_base(self.unit.times(1));
+        options.set_target_file_size_base(self.unit.times(1) / 4);
         options
     }
 

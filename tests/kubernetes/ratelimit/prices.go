@@ -21,7 +21,7 @@ const (
 	shapeTime, shapeCallers = 400 * time.Millisecond, 8
 )
 
-// usage is what `orrery throughput show` says of a tenant, summed over its minutes.
+// usage is what `orrery rate-limit show` says of a tenant, summed over its minutes.
 type usage struct{ RequestUnits, Requests, Throttled float64 }
 
 // usageOf adds up all tenants for an empty name.

@@ -100,7 +100,7 @@ func enableFeatures(ctx context.Context, cluster *plane.Members, binary string) 
 	}
 	for _, command := range [][]string{
 		{"audit", "enable", "--reads=/registry/secrets/"},
-		{"rate-limit", "set", "--container=kubernetes", "--users=" + apiServerUser, "--throughput=" + apiServerBudget},
+		{"rate-limit", "set", "--tenant=kubernetes", "--users=" + apiServerUser, "--throughput=" + apiServerBudget},
 		{"rate-limit", "set", "--limit=/registry/events/", "--max-keys=100000"},
 	} {
 		if _, err := admin.Do(command[0], command[1:]...); err != nil {

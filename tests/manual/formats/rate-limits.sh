@@ -7,10 +7,10 @@ create() {
     mkdir m1.backup
     start_members
     write_to_store_and_log
-    orrery throughput set --container shop --prefixes /shop/ --throughput 4000
+    orrery rate-limit set --tenant shop --prefixes /shop/ --throughput 4000
     wait_for_backup
 }
-show() { orrery throughput show -w json | jq -S .budgets; }
+show() { orrery rate-limit show -w json | jq -S .budgets; }
 
 open_fixture rate-limits 5
 stop_member m1

@@ -4,13 +4,13 @@ create() {
     one_member
     start_members
     start_source
-    orrery cluster connect --name old --source-endpoints http://127.0.0.9:2379 --standby
+    orrery migrate connect --name old --source-endpoints http://127.0.0.9:2379 --standby
     eventually has_value /source/leased value
     write_keys /forwarded
-    eventually orrery cluster cutover --name old
+    eventually orrery migrate cutover --name old
     write_keys /local
 }
-show() { orrery cluster list -w json | jq -c '[.. | objects | select(.standby?) | .name]'; }
+show() { orrery migrate list -w json | jq -c '[.. | objects | select(.standby?) | .name]'; }
 
 open_fixture standby 3
 assert_write_survives_restart

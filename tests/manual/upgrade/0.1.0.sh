@@ -10,4 +10,4 @@ fails orrery --data-dir crashed.orrery --listen-client-urls http://127.0.0.9:237
     --listen-peer-urls http://127.0.0.9:2380 2>refusal
 grep 'the Raft log in .* is missing' refusal
 
-upgrade_under_load
+upgrade_stopped

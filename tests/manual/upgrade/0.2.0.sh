@@ -1,18 +1,16 @@
 #!/bin/bash
 # With --members, mutual TLS, authentication and encryption.
 export VARIANT=production BOOTSTRAP=members
-upgrade_with_backup
 
-downgrade_under_load
-eventually has_upgraded 0
+# An operator who ignores the check gets the same advice from the members on both sides.
+upgrade_after_refusal() {
+    fails orrery upgrade check >refusal
+    grep 'upgrade to 0.3.0 first' refusal
+    stop_member m1
+    start_member m1
+    eventually grep -q 'first upgrade the older members to 0.3.0' m1.log
+    eventually grep -q 'first upgrade the older members to 0.3.0' m2.log m3.log
+    upgrade_stopped
+}
 
-# Once a newer format is in use, a snapshot is the way back.
-upgrade_under_load
-eventually orrery capacity set --retention 1h
-eventually orrery read-mode set leader-lease
-json_matches '.downgrade | contains("restore a snapshot")' orrery upgrade check
-last=$(current_revision)
-all_keys "$last" >last.json
-ETCDCTL_ENDPOINTS=127.0.0.1:2379 etcdctl snapshot save last.db
-as_released orrery snapshot restore last.db --data-dir restored.orrery
-as_released assert_restored last.json "$last"
+upgrade_with_backup upgrade_after_refusal

@@ -103,7 +103,7 @@ async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
     check_dry_run(&cluster);
     check_live_member_blocks_recovery(&cluster);
     let pid = cluster.pid(2);
-    let output = tool(&cluster, &["force-recover", "--accept-data-loss"]);
+    let output = tool(&cluster, &["recover", "--accept-data-loss"]);
     let out = String::from_utf8(output.stdout).unwrap();
     assert!(out.starts_with("m2 is serving as a single-member cluster: "), "{out}");
     assert_eq!((output.status.code(), cluster.pid(2)), (Some(0), pid));
@@ -134,7 +134,7 @@ async fn survivor_recovers_with_revision_bump_and_others_rejoin() {
 }
 
 fn check_dry_run(cluster: &Cluster) {
-    let report = tool(cluster, &["force-recover"]);
+    let report = tool(cluster, &["recover"]);
     let (out, error) = (String::from_utf8(report.stdout), String::from_utf8(report.stderr));
     let (out, error) = (out.unwrap(), error.unwrap());
     assert!(out.contains("1 of 3 voters respond: no majority; m2 has the most recent"), "{out}");
@@ -143,7 +143,7 @@ fn check_dry_run(cluster: &Cluster) {
         "{error}"
     );
     assert_eq!((error.lines().count(), report.status.code()), (1, Some(5)));
-    let report = tool(cluster, &["force-recover", "-w", "json"]);
+    let report = tool(cluster, &["recover", "-w", "json"]);
     let report: serde_json::Value = serde_json::from_slice(&report.stdout).unwrap();
     let responds = |region: &str| {
         let mut members = report["members"].as_array().unwrap().iter();
@@ -167,7 +167,7 @@ fn check_live_member_blocks_recovery(cluster: &Cluster) {
     until_blocking("the stand-in", || {
         expect(tool_at(&url, &["list"]).status.success(), "no reply")
     });
-    let output = tool_at(&cluster.endpoint(2), &["force-recover", "--accept-data-loss"]);
+    let output = tool_at(&cluster.endpoint(2), &["recover", "--accept-data-loss"]);
     stand_in.kill().unwrap();
     stand_in.wait().unwrap();
     let out = String::from_utf8(output.stderr).unwrap();
@@ -217,7 +217,7 @@ async fn rejoin(cluster: &mut Cluster, stored: &[String]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_recovery_while_quorum_responds() {
     let mut cluster = start_three().await;
-    let force = ["force-recover", "--accept-data-loss"];
+    let force = ["recover", "--accept-data-loss"];
     let (out, status) = run_err(&cluster, &force);
     assert_eq!(out, "Error: member m0 in eastus is the leader: there is nothing to recover");
     assert_eq!(status, Some(5));
@@ -272,7 +272,7 @@ async fn recovery_picks_freshest_survivor_and_requires_root() {
     cluster.kill(&[0, 1]);
     cluster.spawn(3);
     // Wait until both survivors see each other and no leader.
-    let dry_run = ["force-recover", "--user", "root:p"];
+    let dry_run = ["recover", "--user", "root:p"];
     let expected = b"Error: nothing was changed; --accept-data-loss makes m2";
     for i in [2, 3] {
         until("the dry run", async || {
@@ -284,7 +284,7 @@ async fn recovery_picks_freshest_survivor_and_requires_root() {
 
     #[track_caller]
     fn check(cluster: &Cluster, i: usize, login: &str, expected: &str) {
-        let arguments = ["force-recover", "--accept-data-loss", "--user", login];
+        let arguments = ["recover", "--accept-data-loss", "--user", login];
         let output = tool_at(&cluster.endpoint(i), &arguments);
         let (out, error) = (String::from_utf8(output.stdout), String::from_utf8(output.stderr));
         let out = out.unwrap() + &error.unwrap();

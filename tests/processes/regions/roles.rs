@@ -108,7 +108,7 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
 /// Force-recovers from the replica alone, which must first restart as a voter.
 async fn recover_from_replica(cluster: &mut Cluster, reader: usize) {
     let recover = |cluster: &Cluster| {
-        let output = tool_at(&cluster.endpoint(reader), &["force-recover", "--accept-data-loss"]);
+        let output = tool_at(&cluster.endpoint(reader), &["recover", "--accept-data-loss"]);
         String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap()
     };
     let err = recover(cluster);

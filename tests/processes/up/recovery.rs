@@ -20,7 +20,7 @@ fn evicted_members_rejoin() {
     lost.iter().for_each(|name| wait_exit(before[*name]));
     // Rejected until the survivor detects the loss of the leader.
     until_blocking("the recovery", || {
-        let output = orrery(cluster.dir.path(), &["region", "force-recover", "--accept-data-loss"]);
+        let output = orrery(cluster.dir.path(), &["recover", "--accept-data-loss"]);
         expect(output.status.success(), format!("{output:?}"))
     });
     // Eviction must be detected from disk, with no member running.

@@ -38,9 +38,11 @@ pub(crate) const TASKS: &[Task] = &[
     task("advice-test", "cause each finding of `status`, and follow it (SCENARIOS=quota)", |sh| {
         with_releases(sh, "advice")
     }),
-    task("upgrade-test", "upgrade each release under load (SCENARIOS=0.2.0)", |sh| {
-        with_releases(sh, "upgrade")
-    }),
+    task(
+        "upgrade-test",
+        "upgrade each release, the previous one under load (SCENARIOS=0.2.0)",
+        |sh| with_releases(sh, "upgrade"),
+    ),
     task("recovery", "backup, undo, joins and migration under faults (SEEDS=500, SEED=1)", |sh| {
         recovery(sh, "TestEachCommand")
     }),

@@ -110,7 +110,7 @@ pub(crate) fn benchmark<'a>(sh: &'a Shell, name: &str) -> anyhow::Result<Cmd<'a>
         }
         "soak" => {
             let given = option(sh, "RELEASED_BIN").map(PathBuf::from);
-            let previous = given.map_or_else(|| released(sh, "0.2.0").map(|it| it.1), Ok)?;
+            let previous = given.map_or_else(|| released(sh, "0.3.0").map(|it| it.1), Ok)?;
             let soak = script(sh, "soak")?.env("JEPSEN", rust::jepsen_program(sh)?);
             Ok(soak.args([shipped(sh)?, previous]).args(words(sh, "ARGS")))
         }

@@ -12,7 +12,7 @@ use orrery_proto::{
     capacity::{SetCapacityRequest, SetCapacityResponse},
     care::{
         CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
-        MomentRequest, ResolveRequest, SetMembersRequest, SetMembersResponse, care_server,
+        ResolveRequest, SetMembersRequest, SetMembersResponse, care_server,
     },
     encryption::{RotateKeysRequest, RotateKeysResponse},
     read_mode::ReadModeSet,
@@ -59,10 +59,6 @@ impl care_server::Care for AdminService {
 
     async fn resolve(&self, req: Request<ResolveRequest>) -> RpcResult<Coverage> {
         Ok(Response::new(self.admin.clock.resolve(req.into_inner()).await?))
-    }
-
-    async fn moment(&self, req: Request<MomentRequest>) -> RpcResult<Mark> {
-        Ok(Response::new(self.admin.mark_at(req.get_ref().unix_ms).await.unwrap_or_default()))
     }
 
     async fn set_members(&self, req: Request<SetMembersRequest>) -> RpcResult<SetMembersResponse> {

@@ -263,7 +263,6 @@ pub const ALL: &[Method] = &[
     method(THROUGHPUT, "Set", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "Status", Kind::Unary, ROOT),
     method(CARE, "Resolve", Kind::Unary, ROOT),
-    method(CARE, "Moment", Kind::Unary, ROOT),
     method(CARE, "History", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "SetMembers", Kind::Unary, LINEARIZABLE_ROOT),
     method(CARE, "Blame", Kind::Unary, LINEARIZABLE_ROOT),
@@ -309,7 +308,7 @@ mod tests {
         assert_eq!(with(USER), ["LeaseGrant", "LeaseRevoke", "LeaseTimeToLive", "Status", "Show"]);
         // MoveLeader runs only on the leader, whose auth state is up to date.
         let local = ["Compact", "Defragment", "Hash", "HashKV", "MoveLeader"];
-        assert_eq!(with(ROOT), [&local[..], &["Status", "Resolve", "Moment"]].concat());
+        assert_eq!(with(ROOT), [&local[..], &["Status", "Resolve"]].concat());
         let quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
         let migration = ["Add", "List", "Cutover", "Rollback", "Delete"];
         let linearizable = [

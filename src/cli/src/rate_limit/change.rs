@@ -18,43 +18,37 @@ use orrery_proto::{
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
 #[command(group = ArgGroup::new("bound").multiple(true))]
 pub struct Flags {
-    /// Database that the container belongs to. A database groups containers that share a --pool
+    /// Database that the tenant belongs to. A database groups tenants that share a --pool
     /// [default: EtcdDB].
     #[arg(long, short = 'd', alias = "database-name")]
     database: Option<String>,
-    /// Container (tenant) to create or change [default: EtcdData, which receives all requests that
-    /// match no other container].
-    #[arg(
-        long = "tenant",
-        short = 'n',
-        value_name = "NAME",
-        visible_alias = "container",
-        alias = "name"
-    )]
+    /// Tenant to create or change [default: EtcdData, which receives all requests that
+    /// match no other tenant].
+    #[arg(long = "tenant", short = 'n', value_name = "NAME", alias = "name")]
     container: Option<String>,
-    /// The container's provisioned rate limit in cluster-wide RU/s: at least 400, in steps of 100.
+    /// The tenant's provisioned rate limit in cluster-wide RU/s: at least 400, in steps of 100.
     /// 0 removes it.
     #[arg(long, group = "change", value_name = "RATE", conflicts_with = "max_throughput")]
     throughput: Option<u32>,
-    /// The container's autoscale maximum in cluster-wide RU/s: at least 1000, in steps of 1000. 0
+    /// The tenant's autoscale maximum in cluster-wide RU/s: at least 1000, in steps of 1000. 0
     /// removes it.
     #[arg(long, group = "change", value_name = "RATE")]
     max_throughput: Option<u32>,
-    /// The container's weight in its database's pool, which it draws on above its own rate limit.
+    /// The tenant's weight in its database's pool, which it draws on above its own rate limit.
     #[arg(long, group = "change", value_name = "WEIGHT")]
     share: Option<u32>,
-    /// Comma-separated users whose requests are charged to the container; "" clears the list.
+    /// Comma-separated users whose requests are charged to the tenant; "" clears the list.
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     users: Option<Vec<String>>,
-    /// Comma-separated client certificate names whose requests are charged to the container;
+    /// Comma-separated client certificate names whose requests are charged to the tenant;
     /// "" clears the list.
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     certificates: Option<Vec<String>>,
-    /// Comma-separated key prefixes whose requests are charged to the container; "" clears the
+    /// Comma-separated key prefixes whose requests are charged to the tenant; "" clears the
     /// list.
     #[arg(long, group = "change", value_delimiter = ',')]
     prefixes: Option<Vec<String>>,
-    /// Remove the container.
+    /// Remove the tenant.
     #[arg(long, group = "change")]
     #[arg(conflicts_with_all = ["throughput", "max_throughput", "share", "users", "certificates", "prefixes"])]
     remove: bool,
@@ -109,8 +103,8 @@ impl Flags {
         let new = Container { database, name, ..Container::default() };
         let index = budgets.containers.iter().position(|c| c.full_name() == new.full_name());
         if self.remove {
-            let index = index
-                .ok_or_else(|| failed(format!("there is no container {}", new.full_name())))?;
+            let index =
+                index.ok_or_else(|| failed(format!("there is no tenant {}", new.full_name())))?;
             budgets.containers.remove(index);
             return Ok(());
         }
@@ -133,7 +127,7 @@ impl Flags {
 }
 
 impl Change {
-    /// Parses a change from JSON. A number sets the default container's provisioned rate; an object
+    /// Parses a change from JSON. A number sets the default tenant's provisioned rate; an object
     /// replaces the whole configuration.
     ///
     /// # Errors
@@ -231,6 +225,6 @@ mod tests {
         ];
         assert_eq!(after(&[set, unset].concat()), Ok(Budgets::default()));
         let error = after(&["-n gone --remove"]).unwrap_err();
-        assert_eq!(error, "there is no container EtcdDB/gone");
+        assert_eq!(error, "there is no tenant EtcdDB/gone");
     }
 }

@@ -32,6 +32,7 @@ struct ShowOutput {
     _tenants: IgnoredAny,
     #[serde(default, rename = "stored")]
     _stored: IgnoredAny,
+    /// In files that release 0.3.0 has saved.
     #[serde(default, rename = "silentMembers")]
     _silent: IgnoredAny,
     #[serde(default, rename = "unreachableMembers")]

@@ -94,7 +94,7 @@ fn objection(member: &MemberState, names: &[String], waited_ms: u64) -> Option<S
     } else if !status.weak_master_key.is_empty() {
         format!("{name}: {}", status.weak_master_key)
     } else if status.sufficient_keys.is_empty() {
-        format!("{name} has not checked its keys; release 0.2.0 never does")
+        format!("{name} has not checked its keys yet")
     } else {
         format!("{name} needs {}", status.sufficient_keys.join(" at "))
     })

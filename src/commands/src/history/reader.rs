@@ -99,7 +99,7 @@ impl Cluster {
         CareClient::new(self.session.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Returns the members' admin status, or `None` for etcd or an older release.
+    /// Returns the members' admin status, or `None` for etcd.
     pub(crate) async fn status(
         &self,
         request: CareStatusRequest,
@@ -208,7 +208,7 @@ impl<'a> StateResolver<'a> {
     async fn at_time(&self, req: ResolveRequest) -> Result<State<'a>, Failure> {
         const SOURCE: &str = "the cluster's time index";
         let coverage = match self.cluster.admin().resolve(req).await {
-            // An older release would resolve the time by an arbitrary member's clock.
+            // etcd has no time index.
             Err(status) if status.code() == Code::Unimplemented => {
                 Coverage::resolve(&[], req.unix_ms)
             }

@@ -43,7 +43,6 @@ fn cluster(report: &ClusterReport) -> Value {
         "kinds": report.kinds.iter().map(kind).collect::<Value>(),
         "hottestKeys": hottest.collect::<Value>(),
         "blockers": report.hindrances,
-        "hindrances": report.hindrances,
         "warnings": report.warnings,
         "standby": report.standby.as_ref().map(standby),
     })

@@ -26,7 +26,7 @@ pub(super) fn stage(standby: &StandbyReport) -> &'static str {
     match standby.stage() {
         Stage::Leaving => "Deleting",
         _ if !standby.apart.is_empty() && standby.is_rebuilding => "Rebuilding",
-        _ if !standby.apart.is_empty() => "OutOfStep",
+        _ if !standby.apart.is_empty() => "Diverged",
         Stage::Watched => "Watched",
         Stage::Copying => "Copying",
         Stage::Following => "Standby",

@@ -27,16 +27,12 @@ pub(super) fn json(resp: &ThroughputResponse) -> String {
         let minutes: Value = usage.minutes.iter().map(minute).collect();
         json!({ "name": usage.name, "rate": usage.rate.round(), "minutes": minutes })
     };
-    let mut all = json!({
+    let all = json!({
         "budgets": resp.budgets(),
         "tenants": resp.tenants.iter().map(tenant).collect::<Value>(),
         "stored": resp.stored,
-        "silentMembers": resp.silent,
+        "unreachableMembers": resp.silent,
     });
-    // `rate-limit set --file` of 0.2.0 rejects this field, and should read ordinary exports.
-    if !resp.silent.is_empty() {
-        all["unreachableMembers"] = json!(resp.silent);
-    }
     format!("{all:#}\n")
 }
 

@@ -231,7 +231,7 @@ async fn brief(connection: &Connection, url: &str, deadline: Instant) -> Reply {
             Err(status) if status.message() == UNCONFIRMED_ACCESS => {
                 Ok(Reply::Waiting(UNCONFIRMED_ACCESS.to_owned()))
             }
-            // etcd, or an earlier release.
+            // etcd has no such service.
             Err(status) if is_declined(&status) => {
                 Ok(Reply::Brief(Box::new(etcd::report(connection, url, channel).await?), None))
             }

@@ -43,9 +43,6 @@ impl Admin {
             };
             let (key, error) = match reply {
                 Ok(reply) => (reply.data_key, String::new()),
-                Err(AdminRpcError::Unsupported) => {
-                    (String::new(), orrery_key_store::Error::Disabled.to_string())
-                }
                 Err(error) => (String::new(), error.to_string()),
             };
             KeyRotation { id: id.0, name: members.name(id), key, error }

@@ -153,8 +153,8 @@ impl Admin {
             let clock =
                 match self.ctx.call(id, Query::Clock(ClockRequest {}), deadline - start).await {
                     Ok(reply) => reply.now,
-                    // An earlier release, or a member that is still starting.
-                    Err(AdminRpcError::Unsupported | AdminRpcError::Failed(_)) => None,
+                    // The member is still starting.
+                    Err(AdminRpcError::Failed(_)) => None,
                     Err(AdminRpcError::NoResponse) => break,
                 };
             let rtt = start.elapsed();

@@ -88,7 +88,7 @@ impl Uploader<'_> {
         }
         backup.progress.send_modify(|progress| {
             for reason in unfit.iter().filter(|reason| !progress.unfit.contains(reason)) {
-                error!(reason, why = reason, "backup could stop after a leader change");
+                error!(reason, "backup could stop after a leader change");
             }
             progress.unfit = unfit;
         });

@@ -42,7 +42,6 @@ impl Backup {
             metrics.restore_test_failed.set((!status.trial_trouble.is_empty()).into());
             let ineligible = i64::try_from(status.unfit.len()).unwrap_or(i64::MAX);
             metrics.ineligible_members.set(ineligible);
-            metrics.unfit_members.set(ineligible);
             sleep(TICK).await;
         }
     }

@@ -72,7 +72,6 @@ impl PeerRequestHandler {
         }
         match request {
             // Every write passes here, so proposals avoid the large future of the other requests.
-            Request::Propose(propose) => self.proposals.clone().on_propose(propose),
             Request::ProposeOnce(req) => self.proposals.clone().on_propose_once(from, req),
             request => self.clone().reply(from, request).boxed(),
         }
@@ -81,7 +80,7 @@ impl PeerRequestHandler {
     async fn reply(self: Arc<Self>, from: MemberId, request: Request) -> Reply {
         let not_leader = Reply::NotLeader(NotLeader {});
         match request {
-            Request::Propose(_) | Request::ProposeOnce(_) => unreachable!("`handle` takes these"),
+            Request::ProposeOnce(_) => unreachable!("`handle` takes it"),
             Request::ReadIndex(req) => {
                 match self.raft.reads().read_index(req.held.map(to_vote)).await {
                     Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
@@ -184,8 +183,7 @@ impl PeerRequestHandler {
 /// requests to its successor.
 fn needs_keys(request: &Request) -> bool {
     match request {
-        Request::Propose(_)
-        | Request::ProposeOnce(_)
+        Request::ProposeOnce(_)
         | Request::LeaseRenew(_)
         | Request::LeasesRenew(_)
         | Request::LeaseTimeToLive(_)
@@ -252,7 +250,6 @@ mod tests {
     fn only_members_may_change_the_cluster() {
         let admin = |query| Request::Care(Box::new(AdminPeerRequest { query: Some(query) }));
         for request in [
-            Request::Propose(Default::default()),
             Request::ProposeOnce(Default::default()),
             Request::Clusters(Default::default()),
             admin(Query::Join(Default::default())),

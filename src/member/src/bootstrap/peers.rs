@@ -101,6 +101,7 @@ impl PeerFilter for MemberFilter {
             | Refusal::WrongGroup
             | Refusal::UnknownMember
             | Refusal::NewerFormat
+            | Refusal::OlderRelease
             | Refusal::Other(_) => return,
         };
         if !self.may_predate_restore(peer, incarnation) {

@@ -200,7 +200,7 @@ impl Placement {
         let eligible = !self.is_witness() && self.policy().is_none_or(is_allowed);
         if eligible != self.0.raft.elections().may_campaign() {
             let region = &self.0.labels.region;
-            info!(region, eligible, may = eligible, "campaign eligibility changed");
+            info!(region, eligible, "campaign eligibility changed");
             self.0.raft.elections().set_may_campaign(eligible);
         }
     }

@@ -103,7 +103,7 @@ impl TimingReport {
             round_trip,
             input: TimingInput {
                 configured: reply.wanted.as_ref().map(timing),
-                // Earlier releases report no distance.
+                // The distance is unknown until it has been measured.
                 rtt: known(reply.distance_us).or(round_trip),
             },
         })

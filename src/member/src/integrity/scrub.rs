@@ -147,12 +147,7 @@ impl Integrity {
             let is_new = current.as_ref().is_none_or(|current| is_certain && !current.is_certain);
             if is_new {
                 let rejoins = is_certain && self.ctx.options.can_join;
-                error!(
-                    reason = detail,
-                    what = detail,
-                    heals = rejoins,
-                    "detected data corruption on this member"
-                );
+                error!(reason = detail, heals = rejoins, "detected data corruption on this member");
                 METRICS.admin.corrupt.set(1);
                 *current = Some(Corruption { summary, is_certain });
             }
@@ -195,11 +190,7 @@ impl Integrity {
                     Err(err) if err.to_string() == last_error => {}
                     Err(err) => {
                         last_error = err.to_string();
-                        warn!(
-                            reason = last_error,
-                            why = last_error,
-                            "cannot leave yet; running with corrupt data"
-                        );
+                        warn!(reason = last_error, "cannot leave yet; running with corrupt data");
                     }
                 }
             }

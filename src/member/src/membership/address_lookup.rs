@@ -32,7 +32,6 @@ pub(crate) async fn discover_peers(raft: Raft, members: watch::Receiver<Arc<Memb
             continue;
         }
         let query = |id| request::call(raft.peers(), id, req.clone(), PEER_TIMEOUT);
-        // Earlier releases reject this request and are ignored.
         let replies = join_all(raft.peers().connected_members().into_iter().map(query)).await;
         let mut reported: BTreeMap<u64, Vec<PeerUrl>> = BTreeMap::new();
         for member in replies.into_iter().flatten().flat_map(|reply| reply.members) {

@@ -69,7 +69,7 @@ pub async fn request_join(
                 Err(reason) => reason,
             };
             if std::mem::replace(last, reason) != *last {
-                warn!(%url, reason = *last, why = *last, "waiting to join");
+                warn!(%url, reason = *last, "waiting to join");
             }
         }
         sleep(RETRY_INTERVAL).await;
@@ -121,7 +121,7 @@ impl JoinCoordinator {
                     return info!("finished joining the cluster");
                 }
                 if std::mem::replace(&mut last, reason) != last {
-                    info!(reason = last, why = last, "waiting for promotion");
+                    info!(reason = last, "waiting for promotion");
                 }
             }
             sleep(RETRY_INTERVAL).await;

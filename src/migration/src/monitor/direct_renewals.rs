@@ -131,7 +131,7 @@ impl ConflictMonitor<'_> {
         }
         let req = Forwarded { version: 0, after: i64::MAX, wants_renewals: true };
         let forwarded = self.drain_members(req, RPC_TIMEOUT).await;
-        ids.retain(|id| forwarded.renewed.as_ref().is_some_and(|set| !set.contains(id)));
+        ids.retain(|id| !forwarded.renewed.contains(id));
         match (self.describe_renewals(ids).await?, forwarded.unreachable) {
             (None, _) => Ok(()),
             (Some(_), Some(member)) => Err(MigrationError::MemberDown(member)),

@@ -40,8 +40,8 @@ pub(crate) struct ForwardedRequests {
     pub(crate) unreachable: Option<String>,
     /// Whether clients have recently written unmigrated keys.
     pub(crate) forwards: bool,
-    /// Leases renewed through members; `None` if any responding member cannot report them.
-    pub(crate) renewed: Option<HashSet<i64>>,
+    /// The leases that members have renewed on the source.
+    pub(crate) renewed: HashSet<i64>,
 }
 
 /// Summary of the revisions written directly to the source.
@@ -101,15 +101,14 @@ impl ConflictMonitor<'_> {
             revisions: HashSet::new(),
             unreachable: None,
             forwards: false,
-            renewed: Some(HashSet::new()),
+            renewed: HashSet::new(),
         };
         for (row, resp) in rows.iter().zip(join_all(calls).await) {
             match resp {
                 Some(resp) => {
                     forwarded.revisions.extend(resp.revisions);
                     forwarded.forwards |= resp.forwards;
-                    forwarded.renewed.take_if(|_| !resp.reports_renewals);
-                    forwarded.renewed.iter_mut().for_each(|all| all.extend(&resp.renewed));
+                    forwarded.renewed.extend(resp.renewed);
                 }
                 None => forwarded.unreachable = Some(row.member.name.clone()),
             }

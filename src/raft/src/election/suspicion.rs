@@ -1,7 +1,7 @@
 //! Collects the other voters' agreement that the leader is lost.
 //!
 //! A voter that suspects the leader both tells and asks the others. If they notice at the same
-//! time, being told takes half a round trip. Asking covers the rest, and earlier releases.
+//! time, being told takes half a round trip. Asking covers the rest.
 
 use std::{collections::BTreeMap, time::Duration};
 

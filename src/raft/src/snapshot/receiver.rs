@@ -74,7 +74,7 @@ impl SnapshotReceiver {
             }
         };
         let (checksum, last_key) = import.progress();
-        // Older releases do not request the progress.
+        // The connection may have closed.
         let _ = progress_tx.send(SnapshotProgress { checksum, last_key });
         let interrupted = loop {
             let chunk = match next_chunk(&mut chunks).await {

@@ -110,12 +110,7 @@ async fn establish(
     };
     if let Some(suppressed) = inner.log_limiter.allow(from, &reason) {
         let remote_addr = format_addr(from);
-        warn!(
-            remote_addr,
-            suppressed,
-            unsaid = suppressed,
-            "closed a connection to the peer port: {reason}"
-        );
+        warn!(remote_addr, suppressed, "closed a connection to the peer port: {reason}");
     }
     None
 }
@@ -129,7 +124,7 @@ fn log_rejected(inner: &Inner, from: Option<SocketAddr>, error: &io::Error) {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         debug!(remote_addr, error = reason, "{MESSAGE}");
     } else if let Some(suppressed) = inner.log_limiter.allow(from, &reason) {
-        warn!(remote_addr, error = reason, suppressed, unsaid = suppressed, "{MESSAGE}");
+        warn!(remote_addr, error = reason, suppressed, "{MESSAGE}");
     }
 }
 
@@ -216,6 +211,10 @@ fn check_hello(inner: &Inner, hello: &Hello) -> Result<(), Refusal> {
         Err(Refusal::WrongTarget)
     } else if hello.group != identity.group {
         Err(Refusal::WrongGroup)
+    } else if inner.incoming.is_older_release(hello.member) {
+        // It may have been upgraded since, which only a dial tells.
+        inner.wake(hello.member);
+        Err(Refusal::OlderRelease)
     } else {
         inner.options.filter.admit(hello.member, hello.incarnation)
     }

@@ -14,6 +14,7 @@ use super::{
     addresses::Addresses,
     error::HandshakeError,
     handshake::{self, FORMAT_OLDEST, Hello, Lane, Refusal},
+    incoming::InboundConnections,
     wire::{ConnectionConfig, Wire},
 };
 use crate::Formats;
@@ -47,6 +48,7 @@ pub(super) struct Dialer {
     pub(super) tls: Option<Tls>,
     pub(super) filter: Arc<dyn PeerFilter>,
     pub(super) formats: Formats,
+    pub(super) incoming: Arc<InboundConnections>,
     pub(super) config: ConnectionConfig,
     pub(super) metrics: PeerMetrics,
 }
@@ -123,8 +125,12 @@ impl Dialer {
         })?;
         let admitted = self.filter.admit(self.target, reply.incarnation);
         admitted.map_err(|refusal| PeerError::Unrecognised(with_url(refusal)))?;
-        let wire = Wire::new(stream, BytesMut::new(), self.config);
-        Ok(wire.with_format(reply.format).with_metrics(&self.metrics))
+        let is_older = !self.formats.admits_peer(Format(reply.format));
+        self.incoming.set_older_release(self.target, is_older);
+        if is_older {
+            return Err(PeerError::Unrecognised(with_url(Refusal::OlderRelease)));
+        }
+        Ok(Wire::new(stream, BytesMut::new(), self.config).with_metrics(&self.metrics))
     }
 }
 

@@ -15,10 +15,8 @@
 //! different releases interoperate. Once the log may contain commands that older releases would
 //! skip, the hello carries that format, and those releases reject the connection.
 //!
-//! | format | adds |
-//! | --- | --- |
-//! | 1 | |
-//! | 2 | appends with traces |
+//! A member refuses a peer that is older than the previous release. Only a reply tells that, so it
+//! refuses such a peer's own connections once it has dialled it.
 
 use std::io;
 
@@ -35,8 +33,6 @@ pub const MAGIC: &[u8; 8] = b"\0orrery\n";
 pub(super) const FORMAT: u16 = Format::NEWEST.0;
 /// The oldest format with this hello layout. Every release supports it.
 pub(super) const FORMAT_OLDEST: u16 = 1;
-/// The first format in which appends carry traces.
-pub(super) const FORMAT_TRACED: u16 = 2;
 
 const PREFIX_BYTES: usize = 8 + 2 + 2;
 const BODY_BYTES: usize = 4 * 8 + 1 + 4;
@@ -90,6 +86,10 @@ pub enum Refusal {
     NewerFormat,
     #[error("the cluster was recovered by force without this member and has a new id")]
     ClusterRecovered,
+    #[error(
+        "rolling upgrades work only from release 0.3.0; first upgrade the older members to 0.3.0"
+    )]
+    OlderRelease,
     /// A reason defined only by a newer release.
     #[error("{0}")]
     Other(String),
@@ -107,6 +107,7 @@ impl Refusal {
             Refusal::WrongIncarnation => 6,
             Refusal::NewerFormat => 7,
             Refusal::ClusterRecovered => 8,
+            Refusal::OlderRelease => 9,
             Refusal::Other(_) => u8::MAX,
         }
     }
@@ -121,6 +122,7 @@ impl Refusal {
             6 => Refusal::WrongIncarnation,
             7 => Refusal::NewerFormat,
             8 => Refusal::ClusterRecovered,
+            9 => Refusal::OlderRelease,
             _ => Refusal::Other(reason),
         }
     }
@@ -337,6 +339,7 @@ mod tests {
             Refusal::WrongIncarnation,
             Refusal::NewerFormat,
             Refusal::ClusterRecovered,
+            Refusal::OlderRelease,
             Refusal::Other("because".into()),
         ];
         for result in refusals.into_iter().map(Err).chain([Ok(())]) {

@@ -1,7 +1,7 @@
 //! Registry of inbound peer connections: at most one per member and lane.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Mutex, MutexGuard, PoisonError},
 };
@@ -24,9 +24,27 @@ pub(super) struct InboundConnections(Mutex<Connections>);
 struct Connections {
     by_lane: BTreeMap<(MemberId, Lane), (u64, CancellationToken)>,
     count: u64,
+    /// The members whose release was too old when they were last dialled.
+    older: BTreeSet<MemberId>,
 }
 
 impl InboundConnections {
+    /// Records whether the release of `member` is too old, and closes its connections if so.
+    pub(super) fn set_older_release(&self, member: MemberId, is_older: bool) {
+        let mut connections = self.lock();
+        if !is_older {
+            connections.older.remove(&member);
+            return;
+        }
+        connections.older.insert(member);
+        let own = connections.by_lane.iter().filter(|((from, _), _)| *from == member);
+        own.for_each(|(_, (_, close))| close.cancel());
+    }
+
+    pub(super) fn is_older_release(&self, member: MemberId) -> bool {
+        self.lock().older.contains(&member)
+    }
+
     /// Registers a connection, closes the previous one, and returns the new id. Cancelling `close`
     /// closes the new connection.
     pub(super) fn register(&self, hello: &Hello, close: CancellationToken) -> u64 {

@@ -409,10 +409,7 @@ impl ActiveStream {
         !self.complete && self.in_flight_bytes < WINDOW_BYTES
     }
 
-    fn send(&mut self, stream_id: u32, mut request: AppendRequest, writer: &mut Writer) {
-        if !writer.supports_traces() {
-            request.traces = Vec::new();
-        }
+    fn send(&mut self, stream_id: u32, request: AppendRequest, writer: &mut Writer) {
         let slot = self.slot.take().expect("slot is reserved before dequeuing");
         let bytes = request.bytes();
         let is_commit_only = request.entries.is_empty() && self.next_request > 0;

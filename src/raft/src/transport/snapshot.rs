@@ -64,7 +64,7 @@ where
         _ => match read_first(&mut reader, config.dead_after).await? {
             Message::Snapshot(SnapshotPart::Progress(resume)) => resume,
             Message::Reply(Reply::Failed(failed)) => return Err(PeerError::Failed(failed)),
-            // An older release cannot resume and only sends a keepalive.
+            // The receiver is slow to answer, so the transfer starts over.
             _ => SnapshotProgress::default(),
         },
     };
@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(sent, Ok(REPLY));
     }
 
-    /// The receiver reports its resume point; an older release only sends a keepalive.
+    /// The receiver reports its resume point, or else the transfer starts over.
     #[tokio::test(start_paused = true)]
     async fn resumes_from_receiver_position() {
         let resume = SnapshotProgress { checksum: 7, last_key: Bytes::from_static(b"k") };

@@ -9,7 +9,6 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-use super::handshake::{FORMAT_OLDEST, FORMAT_TRACED};
 use crate::{
     frame::{self, Decoder},
     message::{self, Message},
@@ -88,16 +87,9 @@ impl Wire {
                 unflushed: false,
                 blocked: false,
                 progressed: false,
-                format: FORMAT_OLDEST,
                 bytes: Counter::default(),
             },
         }
-    }
-
-    /// Sets the format that the peer announced in the handshake.
-    pub(super) fn with_format(mut self, format: u16) -> Wire {
-        self.writer.format = format;
-        self
     }
 
     /// Attributes further traffic to the metrics of `peer`.
@@ -145,17 +137,10 @@ pub(super) struct Writer {
     /// The last write was partial.
     blocked: bool,
     progressed: bool,
-    /// The format that the peer is known to support.
-    format: u16,
     bytes: Counter,
 }
 
 impl Writer {
-    /// Returns whether the peer accepts trace contexts.
-    pub(super) fn supports_traces(&self) -> bool {
-        self.format >= FORMAT_TRACED
-    }
-
     /// Buffers a message for the next `drain`.
     pub(super) fn put(&mut self, id: u64, message: &Message) {
         frame::encode(&mut self.out, self.group, message.kind(), id, |out| message.encode(out));

@@ -157,7 +157,7 @@ fn from_rejection(rejection: &Rejection) -> Status {
         }
         Rejection::Connection(rejection) => return from_pair(migration::from_rejection(rejection)),
         Rejection::Malformed(detail) => {
-            tracing::error!(reason = detail, what = detail, "malformed command passed validation");
+            tracing::error!(reason = detail, "malformed command passed validation");
             (Code::Internal, "etcdserver: malformed command")
         }
     };

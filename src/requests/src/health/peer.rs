@@ -33,7 +33,7 @@ pub(super) struct Peer {
     lost_at: [Option<Duration>; 2],
     pub(super) link: LinkProgress,
     pub(super) is_witness: bool,
-    /// The latest report, unless contact is lost. Earlier releases send none.
+    /// The latest report, unless contact is lost.
     pub(super) report: Option<HealthReport>,
     pub(super) hold_down: HoldDown,
     /// Runs while the peer reaches every voter that this member reaches, and more.

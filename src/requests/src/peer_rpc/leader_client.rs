@@ -107,13 +107,7 @@ impl LeaderClient {
             let resp = (self.local)(leader, request);
             tokio::time::timeout(timeout, resp).await.map_err(|_| LeaderError::Timeout)?
         } else {
-            match self.raft.peers().call_typed(leader, request, timeout).await {
-                Ok(reply) => reply,
-                Err(error) if request::is_unsupported(&error) => {
-                    return Q::if_unsupported().ok_or(LeaderError::NoLeader);
-                }
-                Err(error) => return Err(leader_error(error)),
-            }
+            self.raft.peers().call_typed(leader, request, timeout).await.map_err(leader_error)?
         };
         match reply {
             reply::Reply::NotLeader(_) => Err(LeaderError::NoLeader),

@@ -11,9 +11,8 @@ use orrery_proto::{
         Forwarded, ForwardedReply, HashKv, HashKvReply, LeaseOrder, LeaseOrderReply, LeaseRenew,
         LeaseRenewReply, LeaseTimeToLive, LeaseTimeToLiveReply, LeasesRenew, LeasesRenewReply,
         LogRequest, LogShared, LogSharedReply, MemberHealth, MemberHealthReply, MemberPromote,
-        MemberPromoteReply, Propose, ProposeOnce, ProposeReply, ReadIndex, ReadIndexReply,
-        RegionLead, RegionLeadReply, TimingReply, TimingRequest, Versions, VersionsRequest, reply,
-        request,
+        MemberPromoteReply, ProposeOnce, ProposeReply, ReadIndex, ReadIndexReply, RegionLead,
+        RegionLeadReply, TimingReply, TimingRequest, Versions, VersionsRequest, reply, request,
     },
     region::MemberLog,
     throughput::{UsageReply, UsageRequest},
@@ -21,7 +20,7 @@ use orrery_proto::{
 use orrery_raft::{PeerError, Peers};
 use orrery_types::MemberId;
 
-/// The error for an unsupported request. Every release sends and matches this exact text.
+/// The error for a request that only a later release knows.
 pub const UNKNOWN: &str = "an unknown kind of request";
 
 /// A request to another member, handled in `bootstrap/peer_requests.rs`.
@@ -32,12 +31,6 @@ pub trait PeerRequest: Send {
 
     /// Extracts the response, or returns `None` if `reply` is for another request type.
     fn from_reply(reply: reply::Reply) -> Option<Self::Response>;
-
-    /// Returns the response to assume if the peer does not support the request, or `None` if that
-    /// is an error.
-    fn if_unsupported() -> Option<Self::Response> {
-        None
-    }
 }
 
 macro_rules! peer_requests {
@@ -60,7 +53,8 @@ macro_rules! peer_requests {
 }
 
 peer_requests!(
-    Propose => Propose => ProposeReply,
+    ProposeOnce => ProposeOnce => ProposeReply,
+    Box<MigrationRequest> => Clusters => MigrationReply,
     ReadIndex => ReadIndex => ReadIndexReply,
     LeaseRenew => LeaseRenew => LeaseRenewReply,
     LeasesRenew => LeasesRenew => LeasesRenewReply,
@@ -82,41 +76,6 @@ peer_requests!(
     UsageRequest => Usage => UsageReply,
     Box<AdminPeerRequest> => Care => Box<AdminPeerReply>,
 );
-
-/// Declares requests that older releases do not support. The response is then `None`, and the
-/// request had no effect.
-macro_rules! optional_peer_requests {
-    ($($request:ty => $variant:ident => $response:ty),* $(,)?) => {$(
-        impl PeerRequest for $request {
-            type Response = Option<$response>;
-
-            fn into_request(self) -> request::Request {
-                request::Request::$variant(self)
-            }
-
-            fn from_reply(reply: reply::Reply) -> Option<Self::Response> {
-                match reply {
-                    reply::Reply::$variant(resp) => Some(Some(resp)),
-                    _ => None,
-                }
-            }
-
-            fn if_unsupported() -> Option<Self::Response> {
-                Some(None)
-            }
-        }
-    )*};
-}
-
-optional_peer_requests!(
-    ProposeOnce => ProposeOnce => ProposeReply,
-    Box<MigrationRequest> => Clusters => MigrationReply,
-);
-
-/// Returns whether `error` means that the peer does not support the request.
-pub fn is_unsupported(error: &PeerError) -> bool {
-    matches!(error, PeerError::Failed(failed) if failed.0 == UNKNOWN)
-}
 
 /// Sends a request to `member` over the control lane.
 ///

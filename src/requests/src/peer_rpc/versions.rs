@@ -57,11 +57,9 @@ impl PeerVersions {
         futures::future::join_all(ids.map(|id| self.query(id, req))).await
     }
 
-    /// Returns the run ID of the process at `member`'s address, or `None` if it is unreachable or
-    /// runs an older release.
+    /// Returns the run ID of the process at `member`'s address, or `None` if it is unreachable.
     pub async fn run_id_of(&self, member: MemberId) -> Option<u64> {
-        let resp = self.query(member, VersionsRequest::default()).await?;
-        Some(resp.run).filter(|run_id| *run_id != 0)
+        Some(self.query(member, VersionsRequest::default()).await?.run)
     }
 
     async fn query(&self, member: MemberId, req: VersionsRequest) -> Option<Versions> {

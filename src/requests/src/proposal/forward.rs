@@ -1,12 +1,6 @@
 //! Batches proposals and forwards them to the leader.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -55,8 +49,6 @@ struct ProposalForwarder {
     pending: PendingProposals,
     timeout: Duration,
     queue: mpsc::WeakSender<Proposal>,
-    /// The latest term whose leader runs a release without [`ProposeOnce`].
-    legacy_term: Arc<AtomicU64>,
 }
 
 /// Drains the proposal queue and forwards it to the leader in batches. Batches may overlap, because
@@ -68,8 +60,7 @@ pub(crate) async fn dispatch(
     pending: PendingProposals,
     timeout: Duration,
 ) {
-    let forwarder =
-        ProposalForwarder { leader, pending, timeout, queue, legacy_term: Arc::default() };
+    let forwarder = ProposalForwarder { leader, pending, timeout, queue };
     let mut in_flight = FuturesUnordered::new();
     loop {
         let first = tokio::select! {
@@ -118,32 +109,27 @@ impl ProposalForwarder {
             if traced.is_empty() || self.leader.is_local() { Vec::new() } else { traced.forward() };
         let propose = Propose { commands, traces: traced.into_wire() };
         let timeout = self.leader.plus_failover(self.timeout);
-        let (sent, result) = if self.legacy_term.load(Ordering::Relaxed) >= term {
-            (None, self.leader.call_member(leader, propose, timeout).await.map(Some))
-        } else {
-            let Some(sent) = self.pending.mark_sent(&ids, term, leader) else {
-                return self.resolve_all(&ids, None, || ProposalOutcome::NotProposed);
-            };
-            let epoch = self.pending.epoch();
-            let connection = sent.conn_epoch;
-            let applied = Some(self.leader.applied_index());
-            let once = ProposeOnce { propose: Some(propose), term, epoch, connection, applied };
-            (Some(sent), self.leader.call_member(leader, once, timeout).await)
+        let Some(sent) = self.pending.mark_sent(&ids, term, leader) else {
+            return self.resolve_all(&ids, None, || ProposalOutcome::NotProposed);
         };
+        let request = ProposeOnce {
+            propose: Some(propose),
+            term,
+            epoch: self.pending.epoch(),
+            connection: sent.conn_epoch,
+            applied: Some(self.leader.applied_index()),
+        };
+        let result = self.leader.call_member(leader, request, timeout).await;
         if let Err(error) = &result {
             for span in spans.iter() {
                 traces::set_failed(span, &error.to_string());
             }
         }
         match result {
-            Ok(Some(reply)) => self.resolve(&ids, sent, &reply),
-            Ok(None) => {
-                self.legacy_term.fetch_max(term, Ordering::Relaxed);
-                self.resolve_all(&ids, sent, || ProposalOutcome::NotProposed);
-            }
+            Ok(reply) => self.resolve(&ids, sent, &reply),
             Err(LeaderError::ConnectionLost) => self.on_connection_lost(&ids, sent),
             Err(LeaderError::NoLeader) => {
-                self.resolve_all(&ids, sent, || ProposalOutcome::NotProposed)
+                self.resolve_all(&ids, Some(sent), || ProposalOutcome::NotProposed)
             }
             // Each waiter has its own deadline.
             Err(LeaderError::Timeout) => (),
@@ -151,26 +137,18 @@ impl ProposalForwarder {
     }
 
     /// Resolves the proposals that the leader did not commit; the rest resolve when applied
-    /// locally. `sent` is `None` for a leader of an older release. Such a leader may append a
-    /// command in any term it leads, so proposals that it lost cannot be retried.
-    fn resolve(&self, ids: &[u64], sent: Option<SendEpoch>, reply: &ProposeReply) {
+    /// locally.
+    fn resolve(&self, ids: &[u64], sent: SendEpoch, reply: &ProposeReply) {
         if reply.overloaded {
-            return self.resolve_all(ids, sent, || ProposalOutcome::Overloaded);
+            return self.resolve_all(ids, Some(sent), || ProposalOutcome::Overloaded);
         }
-        let resolve = |positions: &[u32], outcome: fn() -> ProposalOutcome| {
-            for id in ids_at(ids, positions) {
-                self.pending.resolve(id, sent, outcome());
-            }
-        };
-        resolve(&reply.refused, || ProposalOutcome::NotProposed);
-        match sent {
-            Some(_) => {
-                self.pending.uncertain(ids_at(ids, &reply.unknown), UncertainReason::LeaderDeposed)
-            }
-            None => resolve(&reply.unknown, || ProposalOutcome::Unknown),
+        for id in ids_at(ids, &reply.refused) {
+            self.pending.resolve(id, Some(sent), ProposalOutcome::NotProposed);
         }
+        self.pending.uncertain(ids_at(ids, &reply.unknown), UncertainReason::LeaderDeposed);
     }
 
+    /// `sent` is `None` for proposals that were not sent.
     fn resolve_all(&self, ids: &[u64], sent: Option<SendEpoch>, outcome: fn() -> ProposalOutcome) {
         for id in ids.iter() {
             self.pending.resolve(*id, sent, outcome());
@@ -178,15 +156,12 @@ impl ProposalForwarder {
     }
 
     /// Handles the loss of the connection that carried `ids`. The leader may have received them.
-    fn on_connection_lost(&self, ids: &[u64], sent: Option<SendEpoch>) {
+    fn on_connection_lost(&self, ids: &[u64], sent: SendEpoch) {
         fail::fail_point!("lost-proposals-repeated", |_| {
-            self.resolve_all(ids, sent, || ProposalOutcome::NotProposed);
+            self.resolve_all(ids, Some(sent), || ProposalOutcome::NotProposed);
         });
-        let Some(SendEpoch { conn_epoch, .. }) = sent else {
-            return self.resolve_all(ids, sent, || ProposalOutcome::ConnectionLost);
-        };
         self.pending.uncertain(ids.iter().copied(), UncertainReason::ConnectionLost);
-        if self.pending.advance_conn_epoch(conn_epoch) {
+        if self.pending.advance_conn_epoch(sent.conn_epoch) {
             tokio::spawn(self.clone().probe());
         }
     }

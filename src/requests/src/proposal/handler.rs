@@ -46,12 +46,7 @@ impl ProposalHandler {
         ProposalHandler { raft, in_flight, fence: EpochFence::default() }
     }
 
-    /// Proposes a batch without fencing, and replies once its outcome is known.
-    pub fn on_propose(self: Arc<Self>, propose: Propose) -> BoxFuture<'static, Reply> {
-        Box::pin(async move { Reply::Propose(self.propose(propose).await) })
-    }
-
-    /// Proposes a batch of the member `from` with fencing, and replies once its outcome is known.
+    /// Proposes a batch of the member `from`, and replies once its outcome is known.
     pub fn on_propose_once(
         self: Arc<Self>,
         from: MemberId,
@@ -60,17 +55,7 @@ impl ProposalHandler {
         Box::pin(async move { Reply::ProposeOnce(self.propose_once(from, req).await) })
     }
 
-    async fn propose(&self, propose: Propose) -> ProposeReply {
-        if !self.wait_for_storage().await {
-            return ProposeReply { overloaded: true, ..Default::default() };
-        }
-        let _permit = self.admit(&propose).await;
-        propose_reply(
-            self.raft.proposals().propose(propose.commands, traces(&propose.traces)).await,
-        )
-    }
-
-    /// Proposes with fencing. Rejects the whole batch unless this member leads the requested term,
+    /// Rejects the whole batch unless this member leads the requested term,
     /// the connection epoch is the latest, and the sender needs no snapshot.
     async fn propose_once(&self, from: MemberId, req: ProposeOnce) -> ProposeReply {
         if !self.wait_for_storage().await {

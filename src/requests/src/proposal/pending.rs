@@ -33,8 +33,6 @@
 //! 5. A snapshot can hide that a proposal was applied. If one was installed after the proposal was
 //!    sent, sealing reports `Unknown` and there is no retry. To keep this rare, the leader rejects
 //!    proposals from a member that needs a snapshot.
-//! 6. Leaders of older releases do not guarantee 2 and 3. Proposals sent to them have no send epoch
-//!    and are never sealed.
 
 use std::{
     collections::BTreeMap,
@@ -57,10 +55,8 @@ pub enum ProposalOutcome {
     NotProposed,
     /// Rejected by an overloaded leader.
     Overloaded,
-    /// Appended by a deposed leader of an older release, or possibly covered by a snapshot.
+    /// A snapshot may include it, or the member has stopped.
     Unknown,
-    /// Sent to a leader of an older release over a connection that was then lost.
-    ConnectionLost,
 }
 
 /// The reason a proposal's outcome is not yet known.
@@ -102,7 +98,7 @@ struct State {
 
 struct Entry {
     tx: oneshot::Sender<ProposalOutcome>,
-    /// `None` until sent, or if the leader's release does not fence connection epochs.
+    /// `None` until sent.
     sent: Option<SendEpoch>,
     uncertain: Option<UncertainReason>,
     /// A snapshot was installed after the proposal was sent, and may include it.

@@ -56,17 +56,15 @@ Usage:
 
   orrery migrate connect | list | show | cutover | rollback | delete
     Monitor a running etcd, keep a standby of it, migrate from it live, or roll back.
-    Alias: orrery cluster.
 
   orrery rate-limit show | set | calibrate
-    Set per-tenant rate limits in request units, and show usage. Alias: orrery throughput.
+    Set per-tenant rate limits in request units, and show usage.
 
   orrery region list | configure | failover | set-priorities | offline | online | add | remove
     Manage regions, leader placement and regional failover.
 
   orrery recover
     Recover from a permanent loss of quorum, using a surviving member's data.
-    Alias: orrery region force-recover.
 
   orrery snapshot save | status | restore FILE
     Save or inspect a snapshot, or restore from a snapshot or an etcd data directory.

@@ -315,7 +315,6 @@ fn checks_limit_bounds() {
         "--max-request-bytes 1073741825",
         "--max-request-bytes 1073741825 is out of range: expected at most 1073741824 (1 GiB)",
     );
-    rejects("--store-format 3", "--store-format 3 is out of range: expected 1 or 2");
     rejects("--max-txn-ops 0", "--max-txn-ops 0 is out of range: expected 1 or more");
     rejects(
         "--max-txn-ops 4294967296",

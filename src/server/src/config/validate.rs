@@ -240,9 +240,6 @@ fn settings(raw: &RawConfig) -> Result<Settings, Error> {
             return Err(out_of_range(raw, flag, reason));
         }
     }
-    if orrery_storage::Format::from_number(settings.store_format).is_none() {
-        return Err(out_of_range(raw, "store-format", "expected 1 or 2"));
-    }
     if (1..orrery_storage::MemoryBudget::MIN_BYTES).contains(&settings.memory_budget_bytes) {
         let reason = "expected 0, or at least 33554432 (32 MiB)";
         return Err(out_of_range(raw, "memory-budget-bytes", reason));

@@ -27,7 +27,7 @@ use orrery_data_dir::DataDir;
 use orrery_etcd_format::{ClusterSpec, EtcdDataDir, Membership, Origin, Source};
 use orrery_net::PeerUrl;
 use orrery_raft::transport::{AdoptionVote, Claim, fetch_claim, serve_claim};
-use orrery_storage::{Format, Location, Storage, off_thread};
+use orrery_storage::{Location, Storage, off_thread};
 use orrery_types::{Identity, MemberId};
 
 /// Interval between polls of the other members.
@@ -153,12 +153,11 @@ async fn import(
         members,
         origin: Origin::Adoption { removed: membership.removed.clone() },
     };
-    let format = Format::from_number(config.settings.store_format).unwrap_or(Format::NEWEST);
     let keys = data_dir.keys().clone();
     let imported = off_thread(move || {
         // Remove the leftovers of an interrupted import.
         orrery_fs::ignore_not_found(fs::remove_dir_all(&state))?;
-        let storage = Storage::open_as(Location::WithKeys(&state, &keys), format)?;
+        let storage = Storage::open(Location::WithKeys(&state, &keys))?;
         orrery_etcd_format::restore(Source::DataDir(&etcd), &storage, None, &spec, &mut |_, _| ())
     });
     let revision = imported.await.context("--adopt-etcd-data")?.revision.get();

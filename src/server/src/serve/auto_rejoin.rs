@@ -17,7 +17,7 @@ use orrery_member::admin::{self, JoinPolicy, JoinToken, KeyFile};
 use orrery_net::PeerUrl;
 use orrery_proto::care::JoinRequest;
 use orrery_raft_log::Log;
-use orrery_storage::{Format, Location, Storage};
+use orrery_storage::{Location, Storage};
 use orrery_tables::membership::ids;
 use orrery_types::{Identity, MemberId};
 
@@ -112,7 +112,7 @@ pub(super) fn set_aside_removed(config: &Config, removal: Removal) -> anyhow::Re
         removal,
     )?;
     let path = path.display();
-    warn!(%path, aside = %path, "this member is wanted again; joining as a new member");
+    warn!(%path, "this member is wanted again; joining as a new member");
     Ok(())
 }
 
@@ -152,7 +152,7 @@ pub(super) fn quarantine(config: &Config, reason: &str) -> anyhow::Result<()> {
     let path = orrery_data_dir::quarantine(dir, adopt::wal_dir(config).as_deref())?;
     let path = path.display();
     warn!(
-        reason, what = reason, %path, aside = %path,
+        reason, %path,
         "quarantined corrupt data; joining as a new member"
     );
     Ok(())
@@ -192,8 +192,7 @@ fn find_corruption(config: &Config, keys: &Keyring, depth: CheckDepth) -> Option
     if has_log && depth == CheckDepth::Quick {
         return None;
     }
-    let format = Format::from_number(config.settings.store_format)?;
-    let storage = match Storage::open_as(Location::WithKeys(&data_dir.state(), keys), format) {
+    let storage = match Storage::open(Location::WithKeys(&data_dir.state(), keys)) {
         Ok(storage) => storage,
         Err(error) => return error.is_corruption().then(|| error.to_string()),
     };

@@ -319,6 +319,7 @@ fn formats(data_dir: &DataDir) -> Formats {
         move |format| meta.require_format(format).map_err(std::io::Error::other)
     };
     Formats::new(Format::NEWEST, meta.format(), Arc::new(persist))
+        .with_oldest_peer(Format::PREVIOUS_RELEASE)
 }
 
 /// Collects the peer URLs that the flags give for this member and the others.

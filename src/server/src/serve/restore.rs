@@ -15,7 +15,7 @@ use orrery_restore::{
     point_in_time::{Fallback, PointInTime},
 };
 use orrery_state_machine::REVISION_BUMP;
-use orrery_storage::{Format, Location, Storage};
+use orrery_storage::{Location, Storage};
 use orrery_types::MemberId;
 
 /// The backup stores of a member.
@@ -129,8 +129,7 @@ pub(super) async fn run(
     dir: &DataDir,
 ) -> anyhow::Result<()> {
     check_encryption(config, restore)?.inspect(|warning| warn!("{warning}"));
-    let format = Format::from_number(config.settings.store_format).unwrap_or(Format::NEWEST);
-    let storage = Storage::open_as(Location::WithKeys(&dir.state(), dir.keys()), format)?;
+    let storage = Storage::open(Location::WithKeys(&dir.state(), dir.keys()))?;
     let restored = restore.load(&storage).await.map_err(|error| anyhow!(error.message))?;
     // The other members have agreed on the plan, and may not meet the same damage.
     ensure!(

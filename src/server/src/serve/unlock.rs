@@ -76,7 +76,7 @@ async fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<KeyStore> {
         };
         let text = format!("waiting for an encryption key: {error}");
         if *reason.send_replace(text.clone()) != text {
-            warn!(reason = error, why = error, "waiting for an encryption key");
+            warn!(reason = error, "waiting for an encryption key");
         }
         None
     };

@@ -196,7 +196,7 @@ impl Host for ProcessHost<'_> {
 
     fn report(&mut self, reason: String) {
         if !self.logged.contains(&reason) {
-            warn!(reason, why = reason, "not a member of a cluster; waiting");
+            warn!(reason, "not a member of a cluster; waiting");
             self.logged.truncate(LOGGED_MAX - 1);
             self.logged.insert(0, reason.clone());
         }

@@ -68,9 +68,8 @@ fn missing_key_is_not_corruption() {
         let location = Location::WithKeys(dir.path(), &wrong);
         let error = Storage::open(location).unwrap_err();
         assert!(!error.is_corruption() && error.to_string().contains("encrypted"), "{error}");
-        assert!(Storage::open_partial(location, Format::NEWEST, |_| true).is_err());
+        assert!(Storage::open_partial(location, |_| true).is_err());
     }
-    Storage::open_partial(Location::WithKeys(dir.path(), &keys), Format::NEWEST, |_| true).unwrap();
-    let storage = Storage::open_as(Location::WithKeys(dir.path(), &keys), Format::One).unwrap();
+    let storage = Storage::open_partial(Location::WithKeys(dir.path(), &keys), |_| true).unwrap();
     assert_eq!((rows(&storage), storage.scrub(storage.snapshot())), (rows(&source), None));
 }

@@ -1,14 +1,22 @@
-//! Tests conversion between storage formats 1 and 2, including a crash at every step.
+//! Tests conversion from storage format 1 to 2, including a crash at every step.
 
 use std::{fs, path::Path};
 
 use tempfile::TempDir;
 
 use super::{crash_image, fill, open, position, rows};
-use crate::{Error, Format, Location, Rows, Storage, tables::Table};
+use crate::{
+    Error, Format, Location, Rows, Storage, column_families::Families, engine::Engine,
+    tables::Table,
+};
 
-fn open_as(path: &Path, format: Format) -> Storage {
-    Storage::open_as(Location::Directory(path), format).unwrap()
+/// Creates an empty store of format 1, as release 0.1.0 did.
+pub(super) fn create_format_1(path: &Path) -> Storage {
+    let engine = Engine::new(Location::Directory(path)).unwrap();
+    let generation = engine.create_with(1, Families::default()).unwrap();
+    generation.flush().unwrap();
+    engine.set_current(&generation, &mut |_| ()).unwrap();
+    Storage::new(engine, generation)
 }
 
 fn format_of(storage: &Storage) -> Format {
@@ -23,21 +31,28 @@ fn read_current(dir: &Path) -> String {
 /// directory and checksum.
 fn create_store(format: Format) -> (TempDir, u32) {
     let dir = TempDir::new().unwrap();
-    let storage = open_as(dir.path(), format);
-    fill(&storage, 1, 10, "old");
+    let storage =
+        if format == Format::One { create_format_1(dir.path()) } else { open(dir.path()) };
+    add_rows(&storage);
+    (dir, storage.snapshot().checksum().unwrap())
+}
+
+fn add_rows(storage: &Storage) {
+    fill(storage, 1, 10, "old");
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
     batch.put(Table::Leases, b"lease", "row");
     batch.write().unwrap();
-    (dir, storage.snapshot().checksum().unwrap())
 }
 
 #[test]
 fn conversion_preserves_rows() {
-    let ((converted, _), (original, _)) = (create_store(Format::One), create_store(Format::One));
-    let (two, one) = (open(converted.path()), open_as(original.path(), Format::One));
+    let (converted, _) = create_store(Format::One);
+    let original = TempDir::new().unwrap();
+    let one = create_format_1(original.path());
+    add_rows(&one);
+    let two = open(converted.path());
     assert_eq!(read_current(converted.path()), "state-1 format 2\n");
-    assert_eq!(read_current(original.path()), "state-1\n", "must stay readable by release 0.1.0");
     // Overwrite the existing rows and append new ones.
     [&two, &one].into_iter().for_each(|storage| fill(storage, 2, 20, "new"));
     drop(two);
@@ -50,22 +65,18 @@ fn conversion_preserves_rows() {
 
 #[test]
 fn conversion_survives_crash_at_any_step() {
-    for (from, to) in [(Format::One, Format::Two), (Format::Two, Format::One)] {
-        let ((dir, checksum), mut steps) = (create_store(from), Vec::new());
-        let mut crash = |step| steps.push((step, crash_image(dir.path())));
-        let storage = Storage::open_observed(Location::Directory(dir.path()), to, &mut crash);
-        assert_eq!(format_of(&storage.unwrap()), to);
-        assert!(steps.len() > 5, "{steps:?}");
-        for (step, image) in steps {
-            for format in [from, to] {
-                let image = crash_image(image.path());
-                let storage = open_as(image.path(), format);
-                assert_eq!(storage.snapshot().checksum().unwrap(), checksum, "{step}");
-                assert_eq!(storage.durable(), position(1).applied, "{step}");
-                assert_eq!(format_of(&storage), format, "{step}");
-                assert_eq!(read_current(image.path()).contains("format"), format == Format::Two);
-            }
-        }
+    let (dir, checksum) = create_store(Format::One);
+    let mut steps = Vec::new();
+    let mut crash = |step| steps.push((step, crash_image(dir.path())));
+    let storage = Storage::open_observed(Location::Directory(dir.path()), &mut crash);
+    assert_eq!(format_of(&storage.unwrap()), Format::Two);
+    assert!(steps.len() > 5, "{steps:?}");
+    for (step, image) in steps {
+        let storage = open(image.path());
+        assert_eq!(storage.snapshot().checksum().unwrap(), checksum, "{step}");
+        assert_eq!(storage.durable(), position(1).applied, "{step}");
+        assert_eq!(format_of(&storage), Format::Two, "{step}");
+        assert_eq!(read_current(image.path()), "state-1 format 2\n", "{step}");
     }
 }
 
@@ -93,7 +104,7 @@ fn column_families_stay_consistent_with_any_sst_missing() {
     for file in files.filter(|file| file.extension().is_some_and(|ext| ext == "sst")) {
         let copy = crash_image(dir.path());
         fs::remove_file(copy.path().join("state-1").join(file.file_name().unwrap())).unwrap();
-        match Storage::open_partial(Location::Directory(copy.path()), Format::Two, |_| true) {
+        match Storage::open_partial(Location::Directory(copy.path()), |_| true) {
             Ok(earlier) => {
                 let index = earlier.durable().unwrap().index as usize;
                 assert_eq!(rows(&earlier).len(), rows_at[index], "without {}", file.display());

@@ -150,7 +150,7 @@ proptest! {
     ) {
         let dir = TempDir::new().unwrap();
         // The first reopen converts the store, with all rows written so far.
-        let mut storage = Storage::open_as(Location::Directory(dir.path()), Format::One).unwrap();
+        let mut storage = super::formats::create_format_1(dir.path());
         let mut model = Model::new();
         check(&storage.snapshot(), &model)?;
         for (changes, action) in steps {

@@ -19,8 +19,6 @@ metrics! {
             "Whether the last restore test failed";
         pub ineligible_members: Gauge, "orrery_backup_ineligible_members",
             "Number of members that could not continue the backup if elected leader";
-        pub unfit_members: Gauge, "orrery_backup_unfit_members",
-            "Earlier name of orrery_backup_ineligible_members";
         pub corrupt: Gauge, "orrery_member_damaged",
             "Whether this member's data is corrupt or differs from its peers'";
         pub master_key_unavailable: Gauge, "orrery_encryption_master_key_unavailable",

@@ -14,7 +14,7 @@ use orrery_proto::etcdserverpb::Member;
 use orrery_raft::StartError;
 use orrery_raft_log::{Log, Writer};
 use orrery_state_machine::StateMachine;
-use orrery_storage::{Format, Storage};
+use orrery_storage::Storage;
 use orrery_tables::membership::Members;
 use orrery_telemetry::METRICS;
 use orrery_types::{LogId, Version};
@@ -75,9 +75,8 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
     let Some(dir) = &options.state_dir else {
         return Ok(Storage::open(orrery_storage::Location::Memory)?);
     };
-    let format = Format::from_number(options.settings.store_format).unwrap_or(Format::NEWEST);
     let location = orrery_storage::Location::WithKeys(dir, &options.log.keys);
-    let err = match Storage::open_as(location, format) {
+    let err = match Storage::open(location) {
         Ok(storage) => return Ok(storage),
         Err(err) => err,
     };
@@ -92,7 +91,7 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
     let purged = log.state().purged;
     drop(log);
     let in_log = |applied: LogId| purged.is_none_or(|purged| purged.index <= applied.index);
-    match Storage::open_partial(location, format, in_log) {
+    match Storage::open_partial(location, in_log) {
         Ok(storage) => {
             let applied = storage.durable().map_or(0, |id| id.index);
             warn!(

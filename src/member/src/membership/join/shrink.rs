@@ -28,7 +28,6 @@ impl JoinCoordinator {
         let leader = (*self.ctx.raft.leader().borrow()).ok_or(Error::NoLeader)?;
         match self.ctx.call(leader, Query::SetMembers(req), STEP_TIMEOUT).await {
             Ok(resp) => Ok(resp.set_members.unwrap_or_default()),
-            Err(AdminRpcError::Unsupported) => Err(Error::UnsupportedByPeers),
             Err(AdminRpcError::NoResponse) => Err(Error::Timeout),
             Err(AdminRpcError::Failed(reason)) => Err(Error::Refused(reason)),
         }
@@ -101,7 +100,7 @@ impl JoinCoordinator {
             if self.ctx.raft.is_leader() {
                 let reason = self.shrink_step().await.err().unwrap_or_default();
                 if !reason.is_empty() && reason != last_reason {
-                    warn!(reason, why = reason, "cannot remove unwanted members yet");
+                    warn!(reason, "cannot remove unwanted members yet");
                 }
                 last_reason = reason;
             }

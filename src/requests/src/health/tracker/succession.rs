@@ -26,7 +26,7 @@ pub struct StepDown {
 /// Whether leadership may move to a peer automatically. Better values compare less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Eligibility {
-    /// Nothing speaks against it. This includes earlier releases, which send no reports.
+    /// Nothing speaks against it. This includes a member that has not reported yet.
     Eligible,
     /// It works now, but failed recently or reaches fewer voters than this member.
     HeldDown,

@@ -108,14 +108,6 @@ fn newer_connection_epoch_seals_older_proposals() {
 }
 
 #[test]
-fn never_seals_proposals_to_legacy_leader() {
-    let pending = pending();
-    let (_, mut first) = propose(&pending);
-    pending.on_applied(vec![entry(9, 9, None)]);
-    assert_pending(&mut first);
-}
-
-#[test]
 fn retries_after_snapshot_only_if_rejected() {
     let pending = pending();
     let [(one, mut hidden), (two, mut rejected), (three, mut later), (four, mut unsent)] =
