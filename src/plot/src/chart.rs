@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{
-    Axis, Backdrop, Colour, Entry, Swatch, downsample,
+    Axis, Backdrop, Colour, Entry, Scale, Swatch, Unit, downsample,
     frame::{self, BOTTOM_MARGIN, LEFT, RIGHT, TOP},
     markup::{escape, grouped, pixels},
     scale::Mapping,
@@ -84,6 +84,48 @@ impl Chart {
             format!("{drawn} of {total} points are drawn; overlapping points are merged.")
         });
         frame::end(svg, &entries, note.as_slice())
+    }
+}
+
+/// A small line chart, for a dashboard that has its own captions and legend.
+#[derive(Clone, Debug)]
+pub struct Panel {
+    /// Accessible description of the plot.
+    pub title: String,
+    pub x_range: (f64, f64),
+    /// The positions and texts of the labels of the x axis.
+    pub x_labels: Vec<(f64, String)>,
+    pub backdrop: Backdrop,
+    pub series: Vec<Series>,
+}
+
+impl Panel {
+    const WIDTH: f64 = 400.0;
+    const HEIGHT: f64 = 140.0;
+    /// The edges of the plot area. The margins hold the labels.
+    const LEFT: f64 = 36.0;
+    const RIGHT: f64 = 384.0;
+    const BOTTOM: f64 = 120.0;
+
+    /// Renders an `<svg>` element. The page styles its classes `grid`, `curve` and `edge`.
+    pub fn svg(&self) -> String {
+        let fitted = Axis::fitted("", Scale::Linear, Unit::Count);
+        let fixed = Axis { range: Some(self.x_range), ..fitted.clone() };
+        let x = Mapping::new(&fixed, std::iter::empty(), (Self::LEFT, Self::RIGHT));
+        let values = self.series.iter().flat_map(|series| &series.points).map(|point| point.y);
+        let y = Mapping::new(&fitted, values, (Self::BOTTOM, TOP));
+        let mut svg = frame::open_svg(&self.title, Self::WIDTH, Self::HEIGHT);
+        for tick in y.ticks(3) {
+            frame::y_tick(&mut svg, y.at(tick), &fitted.unit.format(tick), Self::LEFT..Self::RIGHT);
+        }
+        for (at, label) in &self.x_labels {
+            frame::x_tick(&mut svg, x.at(*at), label, (TOP, Self::BOTTOM));
+        }
+        self.backdrop.draw(&mut svg, &x, (TOP, Self::BOTTOM));
+        for series in &self.series {
+            series.draw(&mut svg, &x, &y);
+        }
+        svg + "</svg>"
     }
 }
 

@@ -1,6 +1,6 @@
 //! Elements common to all plots: the SVG wrapper with its alt text, axes, grid and legend.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, ops::Range};
 
 use super::{
     Axis, Entry, STYLE, Swatch,
@@ -24,10 +24,17 @@ pub(crate) type Height = (f64, f64);
 
 /// Opens a figure of `height`; [`end`] closes it.
 pub(crate) fn begin(title: &str, height: f64) -> String {
-    let (title, width, height) = (escape(title), pixels(WIDTH), pixels(height));
+    FIGURE.to_owned() + &open_svg(title, WIDTH, height)
+}
+
+/// Returns the start tag of a drawing.
+pub(crate) fn open_svg(title: &str, width: f64, height: f64) -> String {
     format!(
-        "{FIGURE}<svg xmlns=\"http://www.w3.org/2000/svg\" \
-         viewBox=\"0 0 {width} {height}\" role=\"img\" aria-label=\"{title}\">"
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {} {}\" role=\"img\" \
+         aria-label=\"{}\">",
+        pixels(width),
+        pixels(height),
+        escape(title)
     )
 }
 
@@ -81,16 +88,7 @@ fn swatch(entry: &Entry) -> String {
 /// Draws the x axis with its labels, and its grid from `top` to `bottom`.
 pub(crate) fn x_axis(svg: &mut String, axis: &Axis, x: &Mapping, (top, bottom): Height) {
     for tick in x.ticks(12) {
-        let at = pixels(x.at(tick));
-        let _ = write!(
-            svg,
-            "<path class=\"grid\" d=\"M{at} {}V{}\"/><text x=\"{at}\" y=\"{}\" \
-             text-anchor=\"middle\">{}</text>",
-            pixels(top),
-            pixels(bottom),
-            pixels(bottom + 16.0),
-            escape(&axis.unit.format(tick))
-        );
+        x_tick(svg, x.at(tick), &axis.unit.format(tick), (top, bottom));
     }
     let _ = write!(
         svg,
@@ -109,18 +107,7 @@ pub(crate) fn x_axis(svg: &mut String, axis: &Axis, x: &Mapping, (top, bottom): 
 pub(crate) fn y_axis(svg: &mut String, axis: &Axis, y: &Mapping, (top, bottom): Height) {
     let tick_count = ((bottom - top) / 40.0).clamp(2.0, 10.0) as usize;
     for tick in y.ticks(tick_count) {
-        let at = y.at(tick);
-        let _ = write!(
-            svg,
-            "<path class=\"grid\" d=\"M{} {at}H{}\"/><text x=\"{}\" y=\"{}\" \
-             text-anchor=\"end\">{}</text>",
-            pixels(LEFT),
-            pixels(RIGHT),
-            pixels(LEFT - 6.0),
-            pixels(at + 4.0),
-            escape(&axis.unit.format(tick)),
-            at = pixels(at),
-        );
+        y_tick(svg, y.at(tick), &axis.unit.format(tick), LEFT..RIGHT);
     }
     let middle = pixels((top + bottom) / 2.0);
     let _ = write!(
@@ -131,5 +118,34 @@ pub(crate) fn y_axis(svg: &mut String, axis: &Axis, y: &Mapping, (top, bottom): 
         pixels(top),
         pixels(bottom),
         escape(&axis.label)
+    );
+}
+
+/// Draws a vertical grid line with its label below.
+pub(crate) fn x_tick(svg: &mut String, at: f64, label: &str, (top, bottom): Height) {
+    let at = pixels(at);
+    let _ = write!(
+        svg,
+        "<path class=\"grid\" d=\"M{at} {}V{}\"/><text x=\"{at}\" y=\"{}\" \
+         text-anchor=\"middle\">{}</text>",
+        pixels(top),
+        pixels(bottom),
+        pixels(bottom + 16.0),
+        escape(label)
+    );
+}
+
+/// Draws a horizontal grid line with its label on the left.
+pub(crate) fn y_tick(svg: &mut String, at: f64, label: &str, across: Range<f64>) {
+    let _ = write!(
+        svg,
+        "<path class=\"grid\" d=\"M{} {at}H{}\"/><text x=\"{}\" y=\"{}\" \
+         text-anchor=\"end\">{}</text>",
+        pixels(across.start),
+        pixels(across.end),
+        pixels(across.start - 6.0),
+        pixels(at + 4.0),
+        escape(label),
+        at = pixels(at),
     );
 }

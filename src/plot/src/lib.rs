@@ -18,7 +18,7 @@ pub mod wellformed;
 
 pub use backdrop::{Backdrop, Band, LANES, Rule};
 pub use bars::{Bars, Group};
-pub use chart::{Chart, Marks, Point, Series};
+pub use chart::{Chart, Marks, Panel, Point, Series};
 pub use page::{Column, page, table};
 pub use scale::{Axis, Scale, Unit};
 pub use strips::{Row, Segment, Strips};

@@ -12,6 +12,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::any,
 };
+use procfs::process::Process;
 use serde_json::{Map, json};
 
 use crate::{get_only, process, text};
@@ -67,8 +68,8 @@ async fn variables(State(node): State<Node>) -> Response {
 
 /// Returns the process's command line with secrets redacted, as the endpoints are unauthenticated.
 fn command_line() -> Vec<String> {
-    let line = fs::read("/proc/self/cmdline").unwrap_or_default();
-    orrery_input::secrets::redact_arguments(String::from_utf8_lossy(&line).split_terminator('\0'))
+    let line = Process::myself().and_then(|process| process.cmdline()).unwrap_or_default();
+    orrery_input::secrets::redact_arguments(line.iter().map(String::as_str))
 }
 
 const INDEX: &str = "/debug/pprof/
@@ -102,15 +103,12 @@ async fn cmdline() -> Response {
 
 /// Lists the name, state and kernel wait channel of each thread.
 async fn threads() -> Response {
-    let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().filter_map(Result::ok);
+    let tasks = Process::myself().and_then(|process| process.tasks()).into_iter().flatten();
     let mut lines: Vec<String> = tasks
-        .map(|task| {
-            let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
-            let stat = read("stat");
-            let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').next());
-            let id = String::from_utf8_lossy(task.file_name().as_bytes()).into_owned();
-            let (name, state) = (read("comm"), state.unwrap_or("?").to_owned());
-            format!("{id} {} {state} {}\n", name.trim(), read("wchan"))
+        .filter_map(|task| {
+            let stat = task.ok()?.stat().ok()?;
+            let channel = Process::new(stat.pid).and_then(|task| task.wchan()).unwrap_or_default();
+            Some(format!("{} {} {} {channel}\n", stat.pid, stat.comm, stat.state))
         })
         .collect();
     lines.sort();

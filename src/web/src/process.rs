@@ -1,16 +1,12 @@
 //! The standard Prometheus `process_*` metrics, read from `/proc`.
 
-use std::{collections::HashMap, fs};
-
 use MetricType::{Counter, Gauge};
+use procfs::process::{LimitValue, Limits, Process, Stat};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
     metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
 };
-
-/// `USER_HZ`, the unit of times in `/proc`. Fixed by the kernel ABI on all supported platforms.
-const TICKS_PER_SEC: f64 = 100.0;
 
 type Reader = fn() -> Option<f64>;
 
@@ -22,8 +18,8 @@ pub(super) const METRICS: [(&str, MetricType, Reader, &str); 11] = [
         "Total bytes received in the process's network namespace"),
     ("process_network_transmit_bytes", Counter, || network_bytes("OutOctets"),
         "Total bytes sent in the process's network namespace"),
-    ("process_resident_memory_bytes", Gauge, || status_bytes("VmRSS"), "Resident memory size"),
-    ("process_virtual_memory_bytes", Gauge, || status_bytes("VmSize"), "Virtual memory size"),
+    ("process_resident_memory_bytes", Gauge, resident_bytes, "Resident memory size"),
+    ("process_virtual_memory_bytes", Gauge, virtual_bytes, "Virtual memory size"),
     ("process_open_fds", Gauge, open_files, "Number of open file descriptors"),
     ("process_max_fds", Gauge, open_files_max, "Limit on open file descriptors"),
     ("os_fd_used", Gauge, open_files, "Number of open file descriptors"),
@@ -51,56 +47,53 @@ impl Collector for ProcessCollector {
     }
 }
 
-/// Returns a field of `/proc/self/stat` by its number in proc(5).
-fn stat(number: usize) -> Option<f64> {
-    let text = fs::read_to_string("/proc/self/stat").ok()?;
-    // Field 2 is the executable name in parentheses, which may contain any character.
-    let (_, after_name) = text.rsplit_once(')')?;
-    after_name.split_whitespace().nth(number - 3)?.parse().ok()
+fn stat() -> Option<Stat> {
+    Process::myself().and_then(|process| process.stat()).ok()
+}
+
+fn seconds(ticks: u64) -> f64 {
+    ticks as f64 / procfs::ticks_per_second() as f64
 }
 
 fn cpu_secs() -> Option<f64> {
-    Some((stat(14)? + stat(15)?) / TICKS_PER_SEC)
+    stat().map(|stat| seconds(stat.utime + stat.stime))
 }
 
 fn start_secs() -> Option<f64> {
-    let system = fs::read_to_string("/proc/stat").ok()?;
-    let boot = system.lines().find_map(|line| line.strip_prefix("btime "))?;
-    Some(boot.trim().parse::<f64>().ok()? + stat(22)? / TICKS_PER_SEC)
+    Some(procfs::boot_time_secs().ok()? as f64 + seconds(stat()?.starttime))
 }
 
-fn status_bytes(name: &str) -> Option<f64> {
-    let text = fs::read_to_string("/proc/self/status").ok()?;
-    let lines: HashMap<&str, &str> = text.lines().filter_map(|l| l.split_once(':')).collect();
-    let kibibytes: f64 = lines.get(name)?.trim().strip_suffix(" kB")?.parse().ok()?;
-    Some(kibibytes * 1024.0)
+fn resident_bytes() -> Option<f64> {
+    Some(Process::myself().ok()?.status().ok()?.vmrss? as f64 * 1024.0)
 }
 
-#[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
+fn virtual_bytes() -> Option<f64> {
+    Some(stat()?.vsize as f64)
+}
+
 fn open_files() -> Option<f64> {
-    Some(fs::read_dir("/proc/self/fd").ok()?.count() as f64)
+    Some(Process::myself().ok()?.fd_count().ok()? as f64)
 }
 
 pub(super) fn open_files_max() -> Option<f64> {
-    limit("Max open files")
+    limit(|limits| limits.max_open_files.soft_limit)
 }
 
 fn memory_max() -> Option<f64> {
-    limit("Max address space")
+    limit(|limits| limits.max_address_space.soft_limit)
 }
 
-fn limit(name: &str) -> Option<f64> {
-    let text = fs::read_to_string("/proc/self/limits").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    match line.split_whitespace().next()? {
-        "unlimited" => Some(2f64.powi(64)),
-        number => number.parse().ok(),
+fn limit(select: fn(Limits) -> LimitValue) -> Option<f64> {
+    match select(Process::myself().ok()?.limits().ok()?) {
+        LimitValue::Unlimited => Some(2f64.powi(64)),
+        LimitValue::Value(limit) => Some(limit as f64),
     }
 }
 
-/// Returns the traffic of the whole network namespace, as other exporters do.
+/// Returns the traffic of the whole network namespace, as other exporters do. `procfs` does not
+/// parse this file.
 fn network_bytes(field: &str) -> Option<f64> {
-    let text = fs::read_to_string("/proc/self/net/netstat").ok()?;
+    let text = std::fs::read_to_string("/proc/self/net/netstat").ok()?;
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt: "));
     let (names, values) = (lines.next()?, lines.next()?);
     let pos = names.split(' ').position(|name| name == field)?;
@@ -114,11 +107,11 @@ mod tests {
     #[test]
     fn reads_plausible_values() {
         assert!(cpu_secs().unwrap() < 1e6);
-        assert!(status_bytes("VmRSS").unwrap() > 1e5);
-        assert!(status_bytes("VmSize").unwrap() >= status_bytes("VmRSS").unwrap());
+        assert!(resident_bytes().unwrap() > 1e5);
+        assert!(virtual_bytes().unwrap() >= resident_bytes().unwrap());
         assert!(open_files().unwrap() >= 3.0);
         assert!(open_files_max().unwrap() >= open_files().unwrap());
-        assert!(memory_max().unwrap() >= status_bytes("VmSize").unwrap());
+        assert!(memory_max().unwrap() >= virtual_bytes().unwrap());
         assert!(network_bytes("InOctets").is_some_and(|bytes| bytes >= 0.0));
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
         assert!((0.0..86_400.0).contains(&(now.as_secs_f64() - start_secs().unwrap())));

@@ -1,6 +1,6 @@
 //! Process identities that are safe against PID reuse.
 
-use std::{fs, io, path::Path};
+use std::{io, path::Path};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -49,20 +49,13 @@ impl Process {
 }
 
 fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    procfs::sys::kernel::random::boot_id().map(|id| id.trim().to_owned()).map_err(io::Error::other)
 }
 
 /// Returns the state and start time of process `pid`, if it exists.
 fn stat(pid: i32) -> Option<(char, u64)> {
-    parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
-}
-
-fn parse(stat: &str) -> Option<(char, u64)> {
-    // The state follows the name, which is in parentheses and may contain any character.
-    let (_, rest) = stat.rsplit_once(") ")?;
-    let mut fields = rest.split(' ');
-    let state = fields.next()?.chars().next()?;
-    Some((state, fields.nth(18)?.parse().ok()?))
+    let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
+    Some((stat.state, stat.starttime))
 }
 
 #[cfg(test)]

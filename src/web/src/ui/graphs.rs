@@ -5,23 +5,19 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use maud::{Markup, html};
+use maud::{Markup, PreEscaped, html};
 
 use super::{html::text, timeline::RecentActivity};
+use orrery_plot::{Backdrop, Colour, Marks, Panel, Point, Rule, Series};
 use orrery_proto::activity::{ActivityPoint, EventKind};
 
 /// The periods that can be shown: their names, and their lengths in seconds.
 pub(super) const SPANS: [(&str, u32); 4] =
     [("5m", 300), ("1h", 3600), ("6h", 21_600), ("24h", 86_400)];
 
-/// The edges of the plot within a drawing of 400 by 140. The margins hold the labels.
-const LEFT: f64 = 36.0;
-const RIGHT: f64 = 384.0;
-const TOP: f64 = 8.0;
-const BOTTOM: f64 = 120.0;
-
-/// The number of colours in the stylesheet.
-const COLOURS: usize = 7;
+/// The members' colours, which suit both the light and the dark page.
+const COLOURS: [Colour; 7] =
+    ["#2f81e0", "#dd7d12", "#17a07a", "#c45fb0", "#8d76e8", "#a09412", "#df5555"];
 
 /// Units and their sizes, smallest first.
 type Units = &'static [(&'static str, f64)];
@@ -54,7 +50,7 @@ impl Colours {
         assigned.retain(|name, _| recent.members.iter().any(|(member, _)| member == name));
         let colour = |(name, _): &(String, _)| {
             let uses = |colour: &usize| assigned.values().filter(|used| *used == colour).count();
-            let least_used = (0..COLOURS).min_by_key(uses).unwrap_or_default();
+            let least_used = (0..COLOURS.len()).min_by_key(uses).unwrap_or_default();
             *assigned.entry(name.clone()).or_insert(least_used)
         };
         recent.members.iter().map(colour).collect()
@@ -75,7 +71,7 @@ pub(super) fn section(recent: &RecentActivity, colours: &[usize]) -> Markup {
                 h2 { "Activity" }
                 @for ((name, activity), colour) in recent.members.iter().zip(colours) {
                     span {
-                        i class={ "c" (colour) } {}
+                        i style={ "color:" (COLOURS[*colour]) } {}
                         (text(name))
                         @if activity.is_none() { " (no report)" }
                     }
@@ -101,73 +97,62 @@ fn figure(recent: &RecentActivity, colours: &[usize], (title, units, value): Gra
     let points = reported.clone().flat_map(|(.., points)| points);
     let peak = points.filter_map(value).fold(0.0, f64::max);
     let (unit, size) = *units.iter().rfind(|(_, size)| *size <= peak).unwrap_or(&units[0]);
-    let top = axis_end(peak / size);
-    let y = |value: f64| BOTTOM - (BOTTOM - TOP) * value / top;
-    let line = |points: &[ActivityPoint]| {
-        let (mut path, mut has_previous) = (String::new(), false);
-        for point in points {
-            let x = x(recent, u64::from(point.age_seconds) * 1000);
-            let command = if has_previous && !point.has_gap { 'L' } else { 'M' };
-            // `h0` draws a dot where a value has no neighbours.
-            path.extend(
-                value(point).map(|value| format!("{command}{x:.1} {:.1}h0", y(value / size))),
-            );
-            has_previous = value(point).is_some();
-        }
-        path
+    let series = reported.map(|(name, colour, points)| Series {
+        name: orrery_values::escape(name).to_string(),
+        colour: COLOURS[*colour],
+        marks: Marks::Line,
+        points: line(points, |point| Some(value(point)? / size)),
+    });
+    let elections = recent.events.iter().filter(|(event, _)| event.kind() == EventKind::Election);
+    let rules = elections.map(|(event, _)| Rule {
+        at: x(event.age_ms),
+        colour: "var(--faint)",
+        title: "election".to_owned(),
+    });
+    let panel = Panel {
+        title: format!("{title}: at most {:.1} {unit}", peak / size),
+        x_range: (-f64::from(recent.span_seconds), 0.0),
+        x_labels: time_labels(recent),
+        backdrop: Backdrop { rules: rules.collect(), ..Backdrop::default() },
+        series: series.collect(),
     };
-    let summary = format!("{title}: at most {:.1} {unit}", peak / size);
     html! {
         figure {
             figcaption { (title) " " small { (unit) } }
-            svg viewBox="0 0 400 140" role="img" aria-label=(summary) {
-                (time_axis(recent))
-                @for tick in [0.0, top / 2.0, top] {
-                    path.grid d={ "M" (LEFT) " " (y(tick)) "H" (RIGHT) } {}
-                    text x=(LEFT - 5.0) y=(y(tick)) dy="4" text-anchor="end" { (tick) }
-                }
-                @for (name, colour, points) in reported {
-                    path class={ "line c" (colour) } d=(line(points)) { title { (text(name)) } }
-                }
-            }
+            // The plot escapes every text.
+            (PreEscaped(panel.svg()))
         }
     }
 }
 
-/// Returns the lowest round number above `peak` whose half is a whole number.
-fn axis_end(peak: f64) -> f64 {
-    let power = 10_f64.powi(peak.max(1.0).log10() as i32);
-    [2.0, 4.0, 6.0, 8.0]
-        .map(|step| step * power)
-        .into_iter()
-        .find(|end| *end > peak)
-        .unwrap_or(10.0 * power)
+/// Returns the points of a line, which breaks at each gap and missing value.
+fn line(points: &[ActivityPoint], value: impl Fn(&ActivityPoint) -> Option<f64>) -> Vec<Point> {
+    let mut line = Vec::new();
+    for point in points {
+        let x = x(u64::from(point.age_seconds) * 1000);
+        if point.has_gap {
+            line.push(Point::new(x, f64::NAN));
+        }
+        line.push(Point::new(x, value(point).unwrap_or(f64::NAN)));
+    }
+    line
 }
 
-fn x(recent: &RecentActivity, age_ms: u64) -> f64 {
-    RIGHT - (RIGHT - LEFT) * (age_ms as f64 / 1e3 / f64::from(recent.span_seconds)).min(1.0)
+/// Returns the position on the time axis, which counts seconds and ends at 0.
+fn x(age_ms: u64) -> f64 {
+    -(age_ms as f64) / 1e3
 }
 
-/// Draws labels at round times, with the date at midnight, and a mark for each election.
-fn time_axis(recent: &RecentActivity) -> Markup {
+/// Returns labels at round times, with the date at midnight.
+fn time_labels(recent: &RecentActivity) -> Vec<(f64, String)> {
     let span_ms = u64::from(recent.span_seconds) * 1000;
     let step_ms = (span_ms / 6).max(60_000);
     let ages = (recent.unix_ms.unsigned_abs() % step_ms..span_ms).step_by(step_ms as usize);
-    let position = |age_ms| format!("{:.1}", x(recent, age_ms));
     let label = |age_ms| match recent.time(age_ms, "%H:%M") {
         time if time == "00:00" => recent.time(age_ms, "%b %-d"),
         time => time,
     };
-    let elections = recent.events.iter().filter(|(event, _)| event.kind() == EventKind::Election);
-    html! {
-        @for age_ms in ages {
-            path.grid d={ "M" (position(age_ms)) " " (BOTTOM) "v4" } {}
-            text x=(position(age_ms)) y=(BOTTOM) dy="16" text-anchor="middle" { (label(age_ms)) }
-        }
-        @for (event, _) in elections {
-            path.election d={ "M" (position(event.age_ms)) " " (TOP) "V" (BOTTOM) } {}
-        }
-    }
+    ages.map(|age_ms| (x(age_ms), label(age_ms))).collect()
 }
 
 #[cfg(test)]
@@ -194,12 +179,12 @@ mod tests {
         };
         let recent = day(&["a"], &Vec::from_iter((1..=180).map(point)));
         let svg = figure(&recent, &[0], GRAPHS[0]).into_string();
-        let line = svg.split(r#"class="line c0" d=""#).nth(1).unwrap().split('"').next().unwrap();
+        let line = svg.split(r#"class="curve" d=""#).nth(1).unwrap().split('"').next().unwrap();
         let parts = Vec::from_iter(line.split('M').skip(1));
         assert_eq!(parts.len(), 2, "{line}");
-        assert!(parts[0].starts_with("37.9 119.4h0L") && parts[0].ends_with("L210.0 69.6h0"));
-        assert!(parts[1].ends_with("L384.0 19.2h0"), "{line}");
-        assert_eq!(line.matches("h0").count(), 180);
+        assert!(parts[0].starts_with("37.9 119.4L") && parts[0].ends_with("L210 69.6"));
+        assert!(parts[1].ends_with("L384 19.2"), "{line}");
+        assert_eq!(line.matches(['M', 'L']).count(), 180);
         for label in ["16:00", "20:00", "Jan 5", "04:00", "08:00", "12:00", "thousands per second"]
         {
             assert!(svg.contains(&format!(">{label}<")), "{label}: {svg}");

@@ -72,13 +72,16 @@ fn reads_utf16_and_bom() {
     check(&utf16(u16::to_be_bytes), r#"{"a":["é","😀"]}"#);
     check("\u{feff}a: é".as_bytes(), r#"{"a":"é"}"#);
     // The messages are etcd's.
-    check(b"\xff\xfea\0:", "yaml: incomplete UTF-16 character");
-    check(b"\xff\xfe\x00\xde", "yaml: unexpected low surrogate area");
-    check(b"\xff\xfe\x3d\xd8a\0", "yaml: expected low surrogate area");
+    check(b"\xff\xfea\0:", "yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark");
+    check(b"\xff\xfe\x00\xde", "yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark");
+    check(
+        b"\xff\xfe\x3d\xd8a\0",
+        "yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark",
+    );
     check(b"a\0:\0", "yaml: control characters are not allowed");
-    check(b"a: \xe9t\xe9", "yaml: invalid trailing UTF-8 octet");
-    check(b"a: \xe9", "yaml: incomplete UTF-8 octet sequence");
-    check(b"a: \x80", "yaml: invalid leading UTF-8 octet");
+    check(b"a: \xe9t\xe9", "yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark");
+    check(b"a: \xe9", "yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark");
+    check(b"a: \x80", "yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark");
 }
 
 #[test]
