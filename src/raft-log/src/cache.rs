@@ -43,6 +43,11 @@ impl Cache {
         self.first
     }
 
+    /// Returns the index after the newest cached entry, unless the cache is empty.
+    pub(super) fn end(&self) -> Option<u64> {
+        self.entries.back().map(|newest| newest.entry.id.index + 1)
+    }
+
     pub(super) fn push(&mut self, entries: &[Entry], seq: u64) {
         if let Some(first) = entries.first() {
             self.truncate(first.id.index);
@@ -88,6 +93,7 @@ impl Cache {
     }
 
     pub(super) fn set_durable(&mut self, seq: u64) {
+        debug_assert!(seq >= self.durable, "append {seq} became durable after {}", self.durable);
         self.durable = seq;
         self.evict();
     }
@@ -115,6 +121,7 @@ impl Cache {
 
     fn drop_oldest(&mut self) -> bool {
         let Some(oldest) = self.entries.pop_front() else { return false };
+        debug_assert_eq!(oldest.entry.id.index, self.first, "cached entries are consecutive");
         self.bytes -= cost(&oldest.entry);
         self.first += 1;
         true

@@ -39,6 +39,13 @@ impl Extents {
     pub(super) fn push(&mut self, extent: Extent) {
         debug_assert!(extent.size as usize > RECORD_HEADER_BYTES);
         self.truncate(extent.first);
+        debug_assert!(
+            self.records.back().is_none_or(|newest| {
+                newest.end() <= extent.first
+                    && (newest.sequence, newest.offset) < (extent.sequence, extent.offset)
+            }),
+            "{extent:?} does not follow the newest record, in the log or on disk"
+        );
         self.bytes += u64::from(extent.size);
         self.records.push_back(extent);
     }

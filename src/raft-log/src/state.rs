@@ -318,7 +318,13 @@ impl LogCore {
 
     /// Registers a newly started segment.
     pub fn add_segment(&self, segment: Arc<Segment>) {
-        self.lock().segments.push_back(segment);
+        let segments = &mut self.lock().segments;
+        debug_assert!(
+            segments.back().is_none_or(|newest| newest.sequence + 1 == segment.sequence),
+            "segment {} leaves a gap",
+            segment.sequence
+        );
+        segments.push_back(segment);
     }
 
     /// Returns the live segments, oldest first.
@@ -379,6 +385,7 @@ impl LogCore {
     }
 
     fn enqueue(&self, mut inner: MutexGuard<'_, Inner>, request: Request) {
+        inner.check_invariants();
         if !inner.stopped {
             inner.queue.push(request);
         }
@@ -392,6 +399,17 @@ impl LogCore {
 }
 
 impl Inner {
+    /// Asserts what holds between the metadata and the cache after every change.
+    fn check_invariants(&self) {
+        let State { purged, last, .. } = self.meta.state;
+        debug_assert!(index_after(purged) <= index_after(last), "{purged:?} is after {last:?}");
+        debug_assert!(
+            self.cache.end().is_none_or(|end| end == self.meta.next_index()),
+            "the cache ends at {:?}, but the log at {last:?}",
+            self.cache.end()
+        );
+    }
+
     fn locate(&self, index: u64, end: u64) -> io::Result<RecordLocation> {
         let extent = self.extents.find(index).ok_or_else(|| unreadable(index))?;
         let oldest = self.segments.front().map_or(0, |segment| segment.sequence);

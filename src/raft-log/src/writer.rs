@@ -205,6 +205,7 @@ impl Writer {
 
     /// Starts a segment that fits a record of `size` bytes. The batch must be empty.
     fn start_segment(&mut self, size: usize) -> io::Result<()> {
+        debug_assert!(self.batch.bytes.is_empty(), "its records are chained to the old segment");
         let sequence = self.active.segment.sequence + 1;
         let previous = Some(self.active.durable);
         self.active = self.dir.activate(sequence, previous, self.meta, size)?;

@@ -325,6 +325,12 @@ impl StateMachine {
         }
         accounting.store(&mut batch, head);
         auditing.store(&mut batch, &self.auditing);
+        debug_assert!(head.revision >= self.head.revision, "{head:?} follows {:?}", self.head);
+        debug_assert!(
+            head.compact_rev >= self.head.compact_rev,
+            "{head:?} follows {:?}",
+            self.head
+        );
         batch.put_applied(last);
         if let Some((id, members)) = &membership {
             batch.put_membership(*id, members);

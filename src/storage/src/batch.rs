@@ -54,17 +54,16 @@ impl<'a> Batch<'a> {
         let changes = Overlay::new();
         let key_changes = Vec::new();
         let version_changes = Vec::new();
-        let (uncounted_up_to, removed_bytes, seek) = Default::default();
         let layers = snapshot.layers().to_vec();
         Batch {
             snapshot,
             layers,
             changes,
             key_changes,
-            uncounted_up_to,
-            removed_bytes,
+            uncounted_up_to: None,
+            removed_bytes: 0,
             version_changes,
-            seek,
+            seek: RefCell::default(),
             is_deferred: false,
         }
     }

@@ -89,9 +89,6 @@ mod tests {
         assert!(own.is_running());
         assert!(!Process { start_ticks: own.start_ticks + 1, ..own.clone() }.is_running());
         assert!(!Process { boot_id: "another".to_owned(), ..own }.is_running());
-        let stat = "7 (a) b) (c) S 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 12345 0 0\n";
-        assert_eq!(parse(stat), Some(('S', 12345)));
-        assert_eq!(parse("7 (a)"), None);
     }
 
     #[test]

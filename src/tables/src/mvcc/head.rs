@@ -28,6 +28,10 @@ impl Head {
     }
 
     pub fn put(&self, batch: &mut Batch<'_>) {
+        debug_assert!(
+            self.compact_rev <= Some(self.revision),
+            "{self:?} is compacted past its end"
+        );
         let row = HeadRow { revision: self.revision, compact_rev: self.compact_rev };
         batch.put(Table::Meta, &MetaKey::Head.key(), row.encode());
     }

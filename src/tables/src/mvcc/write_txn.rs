@@ -74,6 +74,8 @@ impl<'a, 'batch> WriteTxn<'a, 'batch> {
             self.batch.count_key(KeyChange { revision: rev.main, key: kv.key.clone(), delta: 1 });
         }
         let create_revision = Revision::from_wire(kv.create_revision).unwrap_or(rev.main);
+        debug_assert!(create_revision <= rev.main, "a key is created before it is changed");
+        debug_assert!(prev.as_ref().is_none_or(|prev| prev.rev < rev), "a key's versions ascend");
         let version = kv.version;
         let lease = LeaseId::from_wire(kv.lease);
         let row = VersionRow::Put { sub: rev.sub, create_revision, version, lease };
