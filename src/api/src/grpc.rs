@@ -206,7 +206,8 @@ fn stream_shutdown(
     stopping: &CancellationToken,
     tasks: &TaskTracker,
 ) -> CancellationToken {
-    let (token, integrity) = (stopping.child_token(), node.admin.integrity.clone());
+    let token = stopping.child_token();
+    let integrity = node.admin.integrity.clone();
     let trigger = token.clone();
     tasks.spawn(token.clone().run_until_cancelled_owned(async move {
         integrity.wait_diverged().await;
@@ -216,7 +217,8 @@ fn stream_shutdown(
 }
 
 fn readiness(node: &Node) -> Readiness {
-    let (status, timing) = (node.status.clone(), node.status.clone());
+    let status = node.status.clone();
+    let timing = node.status.clone();
     let election_timeout = move || timing.timing().election;
     let integrity = node.admin.integrity.clone();
     let mode = move || {

@@ -100,15 +100,14 @@ pub fn trim(
 pub fn blame(view: &mvcc::View, request: &BlameRequest) -> Result<BlameResponse, mvcc::Error> {
     let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
     let mut keys = Vec::new();
-    let (revision, next) =
-        view.latest_changes((&range, request.revision), BLAME_KEYS_MAX, |kv| {
-            let record = origin(view.snapshot(), kv.mod_revision)?;
-            let manager = orrery_values::manager(&kv.value).unwrap_or_default();
-            let (revision, version) = (kv.mod_revision, kv.version);
-            // The key would keep the whole value in memory.
-            keys.push(KeyBlame { key: kv.key.to_vec().into(), revision, version, record, manager });
-            Ok(())
-        })?;
+    let (revision, next) = view.latest_changes(&range, request.revision, BLAME_KEYS_MAX, |kv| {
+        let record = origin(view.snapshot(), kv.mod_revision)?;
+        let manager = orrery_values::manager(&kv.value).unwrap_or_default();
+        let (revision, version) = (kv.mod_revision, kv.version);
+        // The key would keep the whole value in memory.
+        keys.push(KeyBlame { key: kv.key.to_vec().into(), revision, version, record, manager });
+        Ok(())
+    })?;
     let has_records = position(view.snapshot())?.sequence > 0;
     Ok(BlameResponse {
         keys,

@@ -139,7 +139,8 @@ fn with_history(path: &Path, meta: Metadata) -> Metadata {
 /// point stays where it is and gets a link.
 fn move_dir(path: &Path, name: &str, step: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
     let member = member_dir(path);
-    let (old, new) = (path.join(name), member.join(name));
+    let old = path.join(name);
+    let new = member.join(name);
     let link_to = |target: &Path| {
         let outside = || Path::new(&Component::ParentDir).join(target);
         ignore_not_found(fs::remove_file(&new))?;

@@ -60,7 +60,8 @@ impl DataDir {
     /// Returns a closure that checks that the directory still belongs to this member. Transient I/O
     /// errors count as intact.
     pub fn state_check(&self) -> impl Fn() -> DirState + Send + Sync + use<> {
-        let (path, incarnation) = (self.path.clone(), self.incarnation());
+        let path = self.path.clone();
+        let incarnation = self.incarnation();
         // No other file gets the lock file's inode while it is open.
         let inode = |file: fs::Metadata| (file.dev(), file.ino());
         let own_lock = self.lock.metadata().map(inode).ok();
@@ -167,7 +168,9 @@ pub fn set_aside_removed(
 fn remove_member_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let (path, name, is_dir) = (entry.path(), entry.file_name(), entry.file_type()?.is_dir());
+        let path = entry.path();
+        let name = entry.file_name();
+        let is_dir = entry.file_type()?.is_dir();
         match name.to_str().unwrap_or_default() {
             STATE_DIR if is_dir => fs::remove_dir_all(path)?,
             SNAPSHOTS_DIR if is_dir => remove_scratch(&path)?,

@@ -24,7 +24,8 @@ struct State {
 
 impl IdentityFile {
     pub(super) fn new(path: PathBuf, meta: &Metadata) -> IdentityFile {
-        let (format, advertised) = (Format::from_wire(meta.format), meta.advertised.clone());
+        let format = Format::from_wire(meta.format);
+        let advertised = meta.advertised.clone();
         IdentityFile { path, state: Arc::new(Mutex::new(State { format, advertised })) }
     }
 

@@ -137,10 +137,7 @@ fn clear(member: &Path) -> bool {
 
 /// Fails if `dir` has the marker. The error names the data directory `path`.
 pub(super) fn reject_incomplete(path: &Path, dir: &Path) -> Result<(), Error> {
-    match dir.join(MARKER).exists() {
-        true => Err(Error::RestoreInterrupted(path.to_owned())),
-        false => Ok(()),
-    }
+    if dir.join(MARKER).exists() { Err(Error::RestoreInterrupted(path.to_owned())) } else { Ok(()) }
 }
 
 #[cfg(test)]

@@ -112,9 +112,11 @@ impl Admin {
         handler: &AdminRpcHandler,
     ) -> (Arc<Admin>, BoxFuture<'static, ()>) {
         let ctx = Arc::new(ctx);
-        let (clock, integrity) = (ClusterClock::new(&ctx), Integrity::new(&ctx));
+        let clock = ClusterClock::new(&ctx);
+        let integrity = Integrity::new(&ctx);
         let backup = Backup::new(&ctx, &clock, &integrity);
-        let (joins, stats) = (JoinCoordinator::new(&ctx, &integrity), Default::default());
+        let joins = JoinCoordinator::new(&ctx, &integrity);
+        let stats = Default::default();
         let activity = activity::Activity::new(status.clone(), quota.clone());
         let encryption = encryption::for_member(&ctx, quota);
         let admin = Arc::new(Admin {

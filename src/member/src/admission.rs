@@ -95,10 +95,11 @@ impl Admission {
         if self.auditor.takes_events() {
             request.reads(&mut |range| self.record_read(creds, &caller, range));
         }
-        match self.has_rate_limits() {
+        if self.has_rate_limits() {
             // Boxed to keep the future small when rate limiting is off.
-            true => Box::pin(self.admit_to_tenants(creds, caller, request)).await,
-            false => Ok(Permit { caller, charge: None }),
+            Box::pin(self.admit_to_tenants(creds, caller, request)).await
+        } else {
+            Ok(Permit { caller, charge: None })
         }
     }
 
@@ -169,10 +170,8 @@ impl Admission {
             charge.meter().scope(self.limiter.check_quotas(write)).await?;
         }
         // Apply rejects a command if any user or role changed after its caller was authenticated.
-        let caller = match self.auth.is_current(&caller)? {
-            true => caller,
-            false => self.authenticate(creds).await?,
-        };
+        let caller =
+            if self.auth.is_current(&caller)? { caller } else { self.authenticate(creds).await? };
         Ok(Permit { caller, charge: charge.map(Box::new) })
     }
 

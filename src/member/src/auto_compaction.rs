@@ -95,13 +95,15 @@ async fn load(node: &Node, period: Duration, file: PathBuf) -> Samples {
 
 async fn run_periodic(node: Node, compact_period: Duration, file: PathBuf) {
     let mut samples = load(&node, compact_period, file.clone()).await;
-    let (mut sampled, mut saved) = (Instant::now(), Instant::now());
+    let mut sampled = Instant::now();
+    let mut saved = Instant::now();
     loop {
         tokio::time::sleep(samples.tick()).await;
         let elapsed = std::mem::replace(&mut sampled, Instant::now()).elapsed();
         let due = samples.advance(elapsed, current_rev(&node));
         if saved.elapsed() >= SAVE_INTERVAL {
-            let (samples, file) = (samples.clone(), file.clone());
+            let samples = samples.clone();
+            let file = file.clone();
             if let Err(error) = off_thread(move || samples.save(&file)).await {
                 warn!(%error, "failed to save the progress of auto periodic compaction");
             }

@@ -91,7 +91,9 @@ impl Backup {
         clock: &ClusterClock,
         integrity: &Integrity,
     ) -> Self {
-        let (ctx, clock, integrity) = (ctx.clone(), clock.clone(), integrity.clone());
+        let ctx = ctx.clone();
+        let clock = clock.clone();
+        let integrity = integrity.clone();
         Backup {
             ctx,
             clock,
@@ -107,7 +109,8 @@ impl Backup {
         let store = ctx.options.backup.as_ref().filter(|_| ctx.labels.role() != Role::Witness);
         let Some(store) = store else { return };
         let leading = async {
-            let (mut leadership, self_id) = (ctx.raft.leadership(), Some(ctx.raft.id()));
+            let mut leadership = ctx.raft.leadership();
+            let self_id = Some(ctx.raft.id());
             while let Ok(held) = leadership.wait_for(|l| l.leader == self_id).await.map(|l| *l) {
                 let leader_since = Some(Instant::now());
                 self.progress.send_replace(Progress { leader_since, ..Progress::default() });
@@ -151,7 +154,8 @@ impl Backup {
             Some(name) => store.has_outdated_key(&timeline.checkpoint_path(name)).await == Ok(true),
             None => false,
         };
-        let (to, is_new) = (store.url(), checkpoint.is_none());
+        let to = store.url();
+        let is_new = checkpoint.is_none();
         info!(to, line = timeline.name(), revision = end.revision, is_new, "uploading backup");
         self.progress.send_modify(|p| {
             (p.uploaded, p.checkpoint, p.last_test) = (Some(end), checkpoint, test);

@@ -50,7 +50,8 @@ impl ClusterClock {
 
     /// Periodically compares the local clock with the voters' clocks until Raft stops.
     pub(crate) async fn run(&self) {
-        let (raft, mut confirmed) = (&self.ctx.raft, None::<(Instant, u32)>);
+        let raft = &self.ctx.raft;
+        let mut confirmed = None::<(Instant, u32)>;
         while !raft.is_stopped() {
             let reading = raft.clock().now();
             let steps = reading.clock.unwrap_or_default().steps;
@@ -88,7 +89,8 @@ impl ClusterClock {
         if self.elected.get().is_some() || !raft.is_leader() {
             return;
         }
-        let (now, last) = (raft.clock().now(), raft.applied().time_index().up_to(u64::MAX));
+        let now = raft.clock().now();
+        let last = raft.applied().time_index().up_to(u64::MAX);
         let end = raft.log().state().last.map(|id| id.index);
         let mark = last.filter(|mark| Some(mark.index) == end).map(|m| m.with_stamp(Some(&now)));
         if let Some(mark) = mark.filter(Mark::is_timed) {

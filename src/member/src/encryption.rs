@@ -107,16 +107,18 @@ impl Encryption {
     /// Returns the status, or `None` once all files have been decrypted.
     pub(crate) fn status(&self) -> Option<EncryptionStatus> {
         let EncryptionDeps { keys, storage, log, .. } = &self.0.deps;
-        let (list, progress) = (keys.list().borrow(), self.0.progress.borrow());
+        let list = keys.list().borrow();
+        let progress = self.0.progress.borrow();
         let scanned = |id| progress.usage.get(&id).copied().unwrap_or(0);
         let key = |key: &orrery_key_store::StoredKey| DataKeyStatus {
             id: key.id.to_string(),
             is_active: list.active == Some(key.id),
             created_unix_ms: key.created_unix_ms,
             master_key: key.wrapped.master.to_string(),
-            bytes: match list.is_changing() {
-                true => scanned(Some(key.id)),
-                false => storage.file_bytes() + log.bytes(),
+            bytes: if list.is_changing() {
+                scanned(Some(key.id))
+            } else {
+                storage.file_bytes() + log.bytes()
             },
         };
         let is_checked = |key: &orrery_key_store::StoredKey| {
@@ -130,15 +132,17 @@ impl Encryption {
             plaintext_dirs: progress.earlier.plaintext.clone(),
             former_dirs: progress.earlier.encrypted.clone(),
             former_key_errors: progress.earlier.key_errors.clone(),
-            master_key_error: match progress.checked_key == list.oldest() {
-                true => progress.master_key_error.clone(),
-                false => String::new(),
+            master_key_error: if progress.checked_key == list.oldest() {
+                progress.master_key_error.clone()
+            } else {
+                String::new()
             },
             rewrite_error: progress.rewrite_error.clone(),
             // A rotation since the check may have used another master key.
-            sufficient_keys: match list.keys.iter().all(is_checked) {
-                true => progress.check.sufficient.clone(),
-                false => Vec::new(),
+            sufficient_keys: if list.keys.iter().all(is_checked) {
+                progress.check.sufficient.clone()
+            } else {
+                Vec::new()
             },
             check_age_ms: Some(
                 progress.checked_at.map_or(u64::MAX, |at| at.elapsed().as_millis() as u64),
@@ -167,9 +171,11 @@ impl Encryption {
     }
 
     async fn step(&self) -> anyhow::Result<Step> {
-        let (keys, this) = (&self.0.deps.keys, self.clone());
+        let keys = &self.0.deps.keys;
+        let this = self.clone();
         // Before the scan, which would miss a file that is created with one of them later.
-        let (active, mut unused) = (keys.keyring().active(), keys.keyring().idle());
+        let active = keys.keyring().active();
+        let mut unused = keys.keyring().idle();
         let usage = off_thread(move || this.scan()).await?;
         unused.retain(|id| !usage.contains_key(&Some(*id)));
         let is_uniform = usage.keys().all(|id| *id == active);
@@ -209,7 +215,8 @@ impl Encryption {
     async fn rewrite_next(&self) -> anyhow::Result<Step> {
         let EncryptionDeps { storage, log, quota, .. } = &self.0.deps;
         anyhow::ensure!(!quota.is_disk_nearly_full(), "the disk is nearly full");
-        let (storage, log) = (storage.clone(), log.clone());
+        let storage = storage.clone();
+        let log = log.clone();
         if let Some(installed) = off_thread(move || log.rekey_step()).await? {
             installed.await?;
             return Ok(Step::Rewrote);
@@ -251,11 +258,13 @@ impl Encryption {
     /// Wraps the keys of data that was set aside with `current`, and lists all earlier data.
     async fn check_earlier_data(&self, current: Option<&MasterKey>) -> EarlierData {
         let EncryptionDeps { keys, data_dir, .. } = &self.0.deps;
-        let (top, own) = (data_dir.clone(), keys.dir().to_owned());
+        let top = data_dir.clone();
+        let own = keys.dir().to_owned();
         let (dirs, wal) = off_thread(move || (earlier_dirs(&top), etcd_wal_files(&own))).await;
         let mut earlier = EarlierData::default();
         for dir in dirs {
-            let (data, dir) = (keys.check_former(&dir, current).await, dir.display().to_string());
+            let data = keys.check_former(&dir, current).await;
+            let dir = dir.display().to_string();
             earlier.plaintext.extend(data.has_plaintext.then(|| dir.clone()));
             let error = data.error.map(|error| format!("{dir} keeps an old master key ({error})"));
             earlier.key_errors.extend(error);

@@ -94,10 +94,7 @@ impl Membership {
     /// Fails if the change is rejected or its outcome is unknown.
     pub async fn remove(&self, id: MemberId) -> Result<Vec<Member>, Error> {
         self.check_remove(id).await?;
-        match id == self.identity.member {
-            true => self.leave().await,
-            false => self.propose_removal(id).await,
-        }
+        if id == self.identity.member { self.leave().await } else { self.propose_removal(id).await }
     }
 
     /// Removes this member. The leader eventually stops replicating to it, so the removal may never
@@ -326,9 +323,10 @@ fn check_urls_unused(
     if let Some(id) = own.filter(|id| members.get(*id).is_none()) {
         return Err(rejected(membership::Rejection::NotFound(id)));
     }
-    match urls.iter().any(|url| owner(members, own, url).is_some()) {
-        true => Err(rejected(membership::Rejection::PeerUrlExists)),
-        false => Ok(()),
+    if urls.iter().any(|url| owner(members, own, url).is_some()) {
+        Err(rejected(membership::Rejection::PeerUrlExists))
+    } else {
+        Ok(())
     }
 }
 

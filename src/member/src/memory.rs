@@ -55,7 +55,8 @@ impl MemoryTuner {
     pub(crate) async fn run(self, raft: Raft) {
         sleep(INTERVAL).await;
         while !raft.is_stopped() {
-            let (tuner, next) = (self.clone(), raft.applied().index() + 1);
+            let tuner = self.clone();
+            let next = raft.applied().index() + 1;
             off_thread(move || tuner.adjust()).await;
             let _ = timeout(IDLE_INTERVAL, raft.applied().wait(next)).await;
             sleep(INTERVAL).await;

@@ -66,8 +66,11 @@ impl QuorumRecovery {
         options: &Options,
         exit: watch::Sender<Option<ExitReason>>,
     ) -> QuorumRecovery {
-        let (raft, storage, members) = (raft.clone(), storage.clone(), members.clone());
-        let (role, cluster) = (options.labels.role(), options.identity.cluster);
+        let raft = raft.clone();
+        let storage = storage.clone();
+        let members = members.clone();
+        let role = options.labels.role();
+        let cluster = options.identity.cluster;
         let backup = options.admin.backup.clone().filter(|_| role != Role::Witness);
         QuorumRecovery { raft, storage, members, role, cluster, backup, exit }
     }
@@ -176,7 +179,9 @@ impl QuorumRecovery {
         let error = match tokio::time::timeout(BACKUP_TIMEOUT, list).await {
             Ok(Ok((histories, all))) => {
                 let end = histories.iter().map(|history| history.newest).max().unwrap_or_default();
-                let (index, term, revision) = (end.last, end.term, end.revision);
+                let index = end.last;
+                let term = end.term;
+                let revision = end.revision;
                 let child =
                     all.iter().find(|child| histories.iter().any(|own| child.replaces(own)));
                 let error =
@@ -233,7 +238,9 @@ impl QuorumRecovery {
 /// entry that any of them has. Ties go to this member, then to the lowest id.
 fn newest(logs: &BTreeMap<MemberId, MemberLog>, local: MemberId) -> Option<MemberId> {
     let rank = |(id, log): &(&MemberId, &MemberLog)| {
-        let (term, node, index) = (log.last_term, log.last_leader, log.last_index);
+        let term = log.last_term;
+        let node = log.last_leader;
+        let index = log.last_index;
         (LogId { term, node, index }, **id == local, Reverse(**id))
     };
     logs.iter().max_by_key(rank).map(|(id, _)| *id)
@@ -284,7 +291,8 @@ pub(crate) fn force_new_cluster(
     storage: &Storage,
     request: &ForceNewCluster,
 ) -> Result<(), StartError> {
-    let (files, log) = (options.files.clone(), options.log.clone());
+    let files = options.files.clone();
+    let log = options.log.clone();
     let forced = orrery_raft::force_new_cluster(files, log, storage, request.clone())?;
     if let Some(orrery_raft::ForceResult { committed_before, committed }) = forced {
         let identity = options.identity;

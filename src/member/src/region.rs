@@ -78,7 +78,8 @@ impl Regions {
     /// Fails if the store cannot be read.
     pub async fn show(&self) -> Result<RegionsShowResponse, Error> {
         let view = self.membership.reader.view(Freshness::Any).await?;
-        let (policy, members) = (view.region_policy()?, view.members()?);
+        let policy = view.region_policy()?;
+        let members = view.members()?;
         drop(view);
         let leader = self.membership.raft.leadership().borrow().leader;
         let status = self.membership.leader.call_idempotent(MemberHealth {}, STATUS_TIMEOUT);
@@ -91,7 +92,8 @@ impl Regions {
             let reported = status.iter().flatten().find(|status| status.id == id.0);
             let fallback = FollowerStatus { id: id.0, connected: leader == Some(id), lag: 0 };
             let FollowerStatus { connected, lag, .. } = reported.copied().unwrap_or(fallback);
-            let (name, is_learner) = (row.member.name.clone(), row.member.is_learner);
+            let name = row.member.name.clone();
+            let is_learner = row.member.is_learner;
             RegionMember { id: id.0, name, region, zone, role, is_learner, connected, lag }
         });
         Ok(RegionsShowResponse {
@@ -128,7 +130,7 @@ impl Regions {
         let order = order(&request.locations)?;
         let change =
             |policy: Option<&RegionPolicy>| existing(policy)?.with_priorities(order.clone());
-        self.change((creds, request.force.as_ref()), Transfer::ToWriteRegion, change).await
+        self.change(creds, request.force.as_ref(), Transfer::ToWriteRegion, change).await
     }
 
     /// Changes the write region. Returns the new policy once the leader is in that region.
@@ -142,7 +144,7 @@ impl Regions {
     ) -> Result<wire::Account, Error> {
         let name = &request.location_name;
         let change = |policy: Option<&RegionPolicy>| existing(policy)?.with_write_region(name);
-        self.change((creds, request.force.as_ref()), Transfer::ToWriteRegion, change).await
+        self.change(creds, request.force.as_ref(), Transfer::ToWriteRegion, change).await
     }
 
     /// Takes a region offline. Returns the new policy once the leader is outside that region.
@@ -156,7 +158,7 @@ impl Regions {
     ) -> Result<wire::Account, Error> {
         let name = &request.location_name;
         let change = |policy: Option<&RegionPolicy>| existing(policy)?.with_offline(name);
-        self.change((creds, request.force.as_ref()), Transfer::OutOf(name.clone()), change).await
+        self.change(creds, request.force.as_ref(), Transfer::OutOf(name.clone()), change).await
     }
 
     /// Brings a region online, ranked last among the online regions. Returns the new policy.
@@ -170,7 +172,7 @@ impl Regions {
     ) -> Result<wire::Account, Error> {
         let change =
             |policy: Option<&RegionPolicy>| existing(policy)?.with_online(&request.location_name);
-        self.change((creds, request.force.as_ref()), Transfer::None, change).await
+        self.change(creds, request.force.as_ref(), Transfer::None, change).await
     }
 
     /// Creates or updates the policy and returns it. Leadership moves asynchronously.
@@ -182,10 +184,8 @@ impl Regions {
         creds: &PresentedCredentials,
         request: &RegionsConfigureRequest,
     ) -> Result<wire::Account, Error> {
-        let order = match request.locations.is_empty() {
-            true => None,
-            false => Some(order(&request.locations)?),
-        };
+        let order =
+            if request.locations.is_empty() { None } else { Some(order(&request.locations)?) };
         let automatic = request.enable_automatic_failover;
         let failback = request.failback.as_ref().map(Failback::from_wire);
         let change = |policy: Option<&RegionPolicy>| match (policy, order.clone()) {
@@ -200,14 +200,15 @@ impl Regions {
                 Ok(RegionPolicy { version: policy.version + 1, ..updated })
             }
         };
-        self.change((creds, None), Transfer::None, change).await
+        self.change(creds, None, Transfer::None, change).await
     }
 
     /// Computes and commits a policy change. With `force` and no leader, a member of the new write
     /// region campaigns first.
     async fn change(
         &self,
-        (creds, force): (&PresentedCredentials, Option<&Force>),
+        creds: &PresentedCredentials,
+        force: Option<&Force>,
         transfer: Transfer,
         change: impl Fn(Option<&RegionPolicy>) -> Result<RegionPolicy, Rejection>,
     ) -> Result<wire::Account, Error> {
@@ -230,7 +231,9 @@ impl Regions {
                 self.transfer_leader(before, transfer).await?;
                 return Ok(before.to_wire());
             }
-            let (this, transfer, changed) = (self.clone(), transfer.clone(), after.to_wire());
+            let this = self.clone();
+            let transfer = transfer.clone();
+            let changed = after.to_wire();
             // Cancellation must not separate the leadership transfer from the policy change.
             let set = uncancelled(async move {
                 this.transfer_leader(&after, transfer).await?;

@@ -69,7 +69,8 @@ impl StatusHandle {
         members: watch::Receiver<Arc<Members>>,
         alarms: watch::Receiver<Arc<Alarms>>,
     ) -> StatusHandle {
-        let (identity, role) = (options.identity, options.labels.role());
+        let identity = options.identity;
+        let role = options.labels.role();
         let quota_bytes = options.settings.quota_backend_bytes;
         let incarnation = options.incarnation;
         let is_restored = storage.durable().is_some_and(is_restored);

@@ -165,7 +165,8 @@ impl MigrationSupervisor {
 
     async fn cutover(&self, req: ClustersSwitchRequest) -> AdminResult {
         let _guard = self.stage_lock.try_lock().map_err(|_| MigrationError::Busy)?;
-        let (name, task) = (&req.name, self.ready_task(&req.name).await?);
+        let name = &req.name;
+        let task = self.ready_task(&req.name).await?;
         if !task.standby.stage().is_following() {
             return self.list(name, vec![steps::unchanged(name, Stage::Moved)]).await;
         }
@@ -200,9 +201,10 @@ impl MigrationSupervisor {
             return self.list(name, vec![steps::unchanged(name, Stage::Following)]).await;
         }
         let (report, link) = self.preflight(task).await?;
-        let checked = match task.has_prefix() {
-            true => task.prefix_sync().check_conflicts(&link).await,
-            false => task.cutover().check_rollback(&link, force).await.map(|()| None),
+        let checked = if task.has_prefix() {
+            task.prefix_sync().check_conflicts(&link).await
+        } else {
+            task.cutover().check_rollback(&link, force).await.map(|()| None)
         };
         let mut warnings = Vec::from_iter(match checked {
             Err(MigrationError::Conflict(detail)) if force => {
@@ -217,18 +219,18 @@ impl MigrationSupervisor {
                     .to_owned(),
             );
         }
-        let mut steps = match task.has_prefix() {
-            true => steps::rollback_prefix(&report, task.prefix_sync().source_lag(&link).await?),
-            false => steps::rollback(&report),
+        let mut steps = if task.has_prefix() {
+            steps::rollback_prefix(&report, task.prefix_sync().source_lag(&link).await?)
+        } else {
+            steps::rollback(&report)
         };
         let term_warning = task.cutover().term_warning(&link.head().await?);
         if !dry_run {
-            let outcome = match task.has_prefix() {
-                true => task.prefix_sync().roll_back_prefix(&link, force).await?,
-                false => {
-                    task.user_sync().push_users(&link, force).await?;
-                    task.cutover().roll_back(&link).await?
-                }
+            let outcome = if task.has_prefix() {
+                task.prefix_sync().roll_back_prefix(&link, force).await?
+            } else {
+                task.user_sync().push_users(&link, force).await?;
+                task.cutover().roll_back(&link).await?
             };
             steps = vec![steps::switched(name, Stage::Following, &outcome)];
         }
@@ -300,12 +302,13 @@ impl MigrationSupervisor {
             }
             Stage::Leaving => {}
             _ => {
-                let (version, to) = (standby.version, Stage::Leaving.into());
+                let version = standby.version;
+                let to = Stage::Leaving.into();
                 self.deps.set_stage(StageSet { version, to, revision: 0, leaves_raised }).await?;
             }
         }
-        let (mut connections, mut leadership) =
-            (self.deps.connections.clone(), self.deps.raft.leadership());
+        let mut connections = self.deps.connections.clone();
+        let mut leadership = self.deps.raft.leadership();
         let self_id = self.deps.identity.member;
         tokio::select! {
             _ = connections.wait_for(|c| c.get(name).is_none()) => Ok(()),
@@ -401,8 +404,9 @@ async fn check_detach(task: &SyncTask, force: bool) -> Result<bool, MigrationErr
     }
     let after = task.progress.borrow().revision_ago(IN_USE_WINDOW).unwrap_or(task.standby.moved_at);
     let drain = Forwarded { version: 0, after, wants_renewals: false };
-    match task.conflict_monitor().drain_members(drain, DELETE_TIMEOUT).await.revisions.is_empty() {
-        true => Ok(false),
-        false => Err(MigrationError::InUse(task.standby.name.clone())),
+    if task.conflict_monitor().drain_members(drain, DELETE_TIMEOUT).await.revisions.is_empty() {
+        Ok(false)
+    } else {
+        Err(MigrationError::InUse(task.standby.name.clone()))
     }
 }

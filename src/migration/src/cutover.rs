@@ -222,7 +222,8 @@ impl Cutover<'_> {
     ) -> Result<CutoverResult, MigrationError> {
         let sync = |_| async move {
             let (view, _) = self.task.state(Freshness::Any).await?;
-            let (last, users) = (view.keys().revision().get(), view.auth()?);
+            let last = view.keys().revision().get();
+            let users = view.auth()?;
             drop(view);
             if !self.task.user_sync().is_auth_pushed(users) {
                 return Err(MigrationError::UsersChanging);
@@ -234,9 +235,10 @@ impl Cutover<'_> {
             link.renew(remote.clone()).await?;
             self.task.lease_sync().push_leases(link, remote).await?;
             self.task.reverse().push_compaction(link, last).await?;
-            match link.head().await?.revision == last {
-                true => Ok(last),
-                false => Err(MigrationError::Inconclusive),
+            if link.head().await?.revision == last {
+                Ok(last)
+            } else {
+                Err(MigrationError::Inconclusive)
             }
         };
         self.with_fence((Stage::FencedBack, Stage::Following), FENCE_MAX, sync).await
@@ -275,7 +277,8 @@ impl Cutover<'_> {
         let revision = revision.map_err(|_| MigrationError::FenceTimeout(limit))??;
         let set = StageSet { version, to: to.into(), revision, leaves_raised: false };
         self.task.deps.set_stage(set).await?;
-        let (name, waited) = (&self.task.standby.name, start.elapsed());
+        let name = &self.task.standby.name;
+        let waited = start.elapsed();
         match to {
             Stage::Moved => info!(name, revision, ?waited, "cut over from source cluster"),
             _ => info!(name, revision, ?waited, "rolled back to source cluster"),

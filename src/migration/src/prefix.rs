@@ -68,7 +68,8 @@ impl PrefixSync<'_> {
     }
 
     async fn follow_metadata(self, link: &Link) -> Result<Infallible, MigrationError> {
-        let (mut compact, mut prev_head) = (link.compact_rev_above(1).await?.unwrap_or(1), None);
+        let mut compact = link.compact_rev_above(1).await?.unwrap_or(1);
+        let mut prev_head = None;
         loop {
             link.check_usable()?;
             if self.task.user_sync().has_same_users(link).await? == Some(false) {
@@ -120,25 +121,29 @@ impl PrefixSync<'_> {
         link: &Link,
         params: Comparison,
     ) -> Result<Option<Vec<Bytes>>, MigrationError> {
-        let (key, range_end) = match self.task.has_prefix() {
-            true => bounds(&self.task.standby.prefix),
-            false => ("\0".into(), "\0".into()),
+        let (key, range_end) = if self.task.has_prefix() {
+            bounds(&self.task.standby.prefix)
+        } else {
+            ("\0".into(), "\0".into())
         };
-        let (mut page, mut diff) = (RangeRequest { key, range_end, ..params.page }, Vec::new());
+        let mut page = RangeRequest { key, range_end, ..params.page };
+        let mut diff = Vec::new();
         loop {
             let at = |revision| RangeRequest { revision, serializable: true, ..page.clone() };
-            let (view, req) = (self.task.state(Freshness::Any).await?.0, at(params.local_rev));
+            let view = self.task.state(Freshness::Any).await?.0;
+            let req = at(params.local_rev);
             let local = off_thread(move || view.keys().range(&req));
             let (local, remote) = match tokio::join!(local, link.call(at(params.source_rev))) {
                 (Err(mvcc::Error::Compacted(_)), _) => return Ok(None),
                 (_, Err(error)) if error.is_compacted() => return Ok(None),
                 (local, remote) => (local?, remote?),
             };
-            let is_equal = |local: &KeyValue, remote: &KeyValue| match page.keys_only {
-                // The other fields of a keys-only response vary between etcd versions.
-                true => local.mod_revision == remote.mod_revision,
-                false => local == remote,
-            } && local.mod_revision <= params.shared_rev;
+            let is_equal = |local: &KeyValue, remote: &KeyValue| if page.keys_only {
+// The other fields of a keys-only response vary between etcd versions.
+local.mod_revision == remote.mod_revision
+} else {
+local == remote
+} && local.mod_revision <= params.shared_rev;
             match compare_pages([local, remote], is_equal, &mut diff) {
                 // When comparing values, one difference is enough.
                 Some(_) if !page.keys_only && !diff.is_empty() => return Ok(Some(diff)),

@@ -88,11 +88,12 @@ impl Rebuilder<'_> {
     /// Rebuilds the source whenever it diverges. Returns immediately if no binary is configured.
     pub(super) async fn rebuild_loop(&self) {
         let Some(rebuild) = &self.task.deps.rebuild else { return };
-        let (mut connections, mut pause) = (self.task.deps.connections.clone(), BACKOFF);
+        let mut connections = self.task.deps.connections.clone();
+        let mut pause = BACKOFF;
         while connections.wait_for(|c| !c.standby.divergence.is_empty()).await.is_ok() {
             sleep(GRACE_PERIOD).await;
-            let (name, reason) =
-                (&self.task.standby.name, connections.borrow().standby.divergence.clone());
+            let name = &self.task.standby.name;
+            let reason = connections.borrow().standby.divergence.clone();
             let has_writes = self.task.progress.borrow().late.writes.is_some();
             if reason.is_empty()
                 || has_writes

@@ -84,7 +84,8 @@ impl ReverseSync<'_> {
 
     /// Sends all revisions after `done` to the source.
     async fn sync_loop(&self, link: &Link, mut done: i64) -> Result<Infallible, MigrationError> {
-        let (mut pacer, mut start) = (Pacer::default(), Instant::now());
+        let mut pacer = Pacer::default();
+        let mut start = Instant::now();
         loop {
             if self.task.wait_revision(done + 1, POLL_INTERVAL).await.is_err() {
                 continue;
@@ -146,7 +147,8 @@ impl ReverseSync<'_> {
     async fn push_loop(&self, link: &Link) -> Result<Infallible, MigrationError> {
         loop {
             link.check_usable()?;
-            let (at, revision) = (Instant::now(), link.head().await?.revision);
+            let at = Instant::now();
+            let revision = link.head().await?.revision;
             self.task.follower().record_poll(at, revision);
             let (view, _) = self.task.state(Freshness::Linearizable).await?;
             check_syncable(&view, revision)?;
@@ -197,8 +199,8 @@ impl ReverseSync<'_> {
 
 /// Checks that a source at `revision` can be caught up from the local history.
 fn check_syncable(view: &View, revision: i64) -> Result<(), MigrationError> {
-    let (head, compact) =
-        (view.keys().revision().get(), view.keys().compact_rev().map_or(0, Revision::get));
+    let head = view.keys().revision().get();
+    let compact = view.keys().compact_rev().map_or(0, Revision::get);
     if revision > head {
         return Err(diverged_at(head + 1));
     }
@@ -223,7 +225,8 @@ impl RoundResult {
         responses: Vec<Result<(TxnResponse, i64), orrery_source_client::Error>>,
         before: i64,
     ) -> Result<RoundResult, MigrationError> {
-        let (mut result, mut newest) = (RoundResult::default(), before);
+        let mut result = RoundResult::default();
+        let mut newest = before;
         for resp in responses {
             match resp {
                 Err(error) if error.is_lease_not_found() => result.lacks_lease = true,

@@ -197,7 +197,8 @@ impl MigrationRouter {
         check_follows(&connections.borrow().standby)?;
         let link = self.source_link().await?;
         let _inflight = self.0.inflight.clone().read_owned().await;
-        let (epoch, read_only) = (standby.epoch, standby.read_only);
+        let epoch = standby.epoch;
+        let read_only = standby.read_only;
         Ok(is_same().then_some(Route::Source(ForwardPermit { link, epoch, read_only, _inflight })))
     }
 

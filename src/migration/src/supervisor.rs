@@ -73,8 +73,8 @@ impl MigrationSupervisor {
         let mut leadership = self.deps.raft.leadership();
         loop {
             let is_fenced = connections.borrow_and_update().standby.stage().unfenced().is_some();
-            let (is_fenced, has_monitors) =
-                (is_fenced && self.deps.raft.is_leader(), !self.monitors().is_empty());
+            let is_fenced = is_fenced && self.deps.raft.is_leader();
+            let has_monitors = !self.monitors().is_empty();
             self.update_metrics();
             if is_fenced && let Ok(_guard) = self.stage_lock.try_lock() {
                 // Retried on the next iteration if it fails.
@@ -122,9 +122,10 @@ impl MigrationSupervisor {
     /// Reconciles the running tasks with the applied state, and returns them.
     fn tasks(&self) -> MutexGuard<'_, LeaderTasks> {
         let mut tasks = self.tasks.lock().expect("lock is not poisoned");
-        let state = match self.deps.raft.is_leader() {
-            true => self.deps.connections.borrow().clone(),
-            false => Arc::default(),
+        let state = if self.deps.raft.is_leader() {
+            self.deps.connections.borrow().clone()
+        } else {
+            Arc::default()
         };
         let is_mirrored = |name: &str| {
             name == state.standby.name
@@ -133,7 +134,8 @@ impl MigrationSupervisor {
         };
         let mut old = std::mem::take(&mut tasks.monitors);
         for connection in &state.list {
-            let (name, is_mirrored) = (&connection.name, is_mirrored(&connection.name));
+            let name = &connection.name;
+            let is_mirrored = is_mirrored(&connection.name);
             let entry = match old.remove(name).filter(|(m, _)| m.connection == *connection) {
                 Some((m, task)) if m.is_mirrored == is_mirrored => (m, task),
                 Some((m, _)) => self.start(connection, is_mirrored, m.report.borrow().clone()),
@@ -151,8 +153,9 @@ impl MigrationSupervisor {
             && let Ok(source) =
                 old.map_or_else(|| SourceClient::new(config), |(sync, _)| Ok(sync.source))
         {
-            let (deps, standby, config) =
-                (self.deps.clone(), state.standby.clone(), Arc::new(config.clone()));
+            let deps = self.deps.clone();
+            let standby = state.standby.clone();
+            let config = Arc::new(config.clone());
             let (progress, locks) = Default::default();
             let sync = SyncTask { deps, standby, source, config, progress, locks };
             let task = AbortOnDropHandle::new(tokio::spawn(sync.clone().run()));
@@ -174,7 +177,8 @@ impl MigrationSupervisor {
             report: watch::Sender::new(report),
             activity: Mutex::new(Activity::new(Instant::now())),
         });
-        let (this, deps) = (monitor.clone(), self.deps.clone());
+        let this = monitor.clone();
+        let deps = self.deps.clone();
         let task = tokio::spawn(async move {
             let work = || join3(this.probe_loop(), this.count_loop(), this.observe_loop(&deps));
             while let Err(panic) = contain(work()).await {
@@ -199,8 +203,10 @@ impl SourceMonitor {
 
     pub(super) async fn probe(&self) {
         let old = self.report.borrow().clone();
-        let (prev, new) = (old.connectivity(), Box::pin(probe::probe(&self.source, old)).await);
-        let (name, reason) = (&new.name, &new.reason);
+        let prev = old.connectivity();
+        let new = Box::pin(probe::probe(&self.source, old)).await;
+        let name = &new.name;
+        let reason = &new.reason;
         match new.connectivity() {
             now if now == prev => {}
             Connectivity::Connected => info!(name, "source cluster is reachable"),
@@ -259,7 +265,8 @@ impl SourceMonitor {
 
     /// Counts the events of `response` and returns whether the watch is still open.
     fn count(&self, response: &WatchResponse) -> bool {
-        let (mut activity, now) = (self.activity(), Instant::now());
+        let mut activity = self.activity();
+        let now = Instant::now();
         response.events.iter().filter_map(|e| e.kv.as_ref()).for_each(|kv| activity.add(kv, now));
         !response.canceled
     }

@@ -119,7 +119,8 @@ impl SyncTask {
         F: Future<Output = Result<Infallible>>,
     {
         loop {
-            let (start, was_diverged) = (Instant::now(), self.is_diverged());
+            let start = Instant::now();
+            let was_diverged = self.is_diverged();
             let Err(err) = Box::pin(work()).await;
             let delay = match err {
                 MigrationError::Diverged(_) => RETRY_DIVERGED,
@@ -166,7 +167,8 @@ impl SyncTask {
     /// Records an error, logging it if it is new. Only the first cause of divergence is persisted,
     /// since later ones follow from it. If persisting fails, the divergence is detected again.
     async fn record_error(&self, err: MigrationError) {
-        let (name, text) = (&self.standby.name, err.to_string());
+        let name = &self.standby.name;
+        let text = err.to_string();
         self.deps.raft.clock().suspend(self.standby.stage().is_following());
         // Force a new link, which will be verified again.
         self.source.current().iter().for_each(Link::invalidate);

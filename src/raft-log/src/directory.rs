@@ -185,9 +185,10 @@ impl LogDir {
         for spare in std::mem::take(&mut self.spares) {
             let bytes = header_bytes(&*spare.file)?;
             let has_key = |header: Header| header.key.map(|key| key.id) == key;
-            match bytes.iter().all(|byte| *byte == 0) || Header::decode(&bytes).is_ok_and(has_key) {
-                true => self.spares.push_back(spare),
-                false => self.fs.remove(&spare.path)?,
+            if bytes.iter().all(|byte| *byte == 0) || Header::decode(&bytes).is_ok_and(has_key) {
+                self.spares.push_back(spare)
+            } else {
+                self.fs.remove(&spare.path)?
             }
         }
         Ok(())

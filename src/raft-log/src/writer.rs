@@ -93,9 +93,12 @@ impl Writer {
         }
         self.batch.callbacks.append(&mut after_commit);
         self.try_step(Writer::flush);
-        self.try_step(|writer| match std::mem::take(&mut writer.batch.used_spare) {
-            true => writer.dir.maintain_spares(),
-            false => Ok(()),
+        self.try_step(|writer| {
+            if std::mem::take(&mut writer.batch.used_spare) {
+                writer.dir.maintain_spares()
+            } else {
+                Ok(())
+            }
         });
         if let Some(error) = self.core.failure.get() {
             for callback in std::mem::take(&mut self.batch).callbacks {

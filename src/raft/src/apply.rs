@@ -224,9 +224,10 @@ impl Applier {
             self.gaps != GapPolicy::Reject || self.applied.index() < last.index.max(1),
             "invariant 5: the applied index advances last"
         );
-        match is_idle {
-            true => self.applied.advance_unchanged(last.index),
-            false => self.applied.advance(last.index),
+        if is_idle {
+            self.applied.advance_unchanged(last.index)
+        } else {
+            self.applied.advance(last.index)
         }
         Ok(())
     }

@@ -65,7 +65,8 @@ impl Proposals<'_> {
         commands: Vec<Bytes>,
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Future<Output = Outcomes> + Send + use<> {
-        let (count, now) = (commands.len(), Instant::now());
+        let count = commands.len();
+        let now = Instant::now();
         let mut held = self.raft.0.batcher.held.lock().await;
         let due = {
             let (held_count, held_bytes) =
@@ -116,7 +117,8 @@ impl Proposals<'_> {
         commands: Vec<Bytes>,
         traces: Vec<(usize, TraceContext)>,
     ) -> impl Future<Output = Outcomes> + Send + use<> {
-        let (count, start) = (commands.len(), Instant::now());
+        let count = commands.len();
+        let start = Instant::now();
         let bytes = total_bytes(&commands);
         let is_sample = self.raft.0.batcher.pacer().record_submission(count, bytes, start);
         let in_flight = InFlight { raft: self.raft.clone(), count };
@@ -124,7 +126,8 @@ impl Proposals<'_> {
         async move {
             let outcomes = outcomes.await;
             if is_sample && outcomes.iter().all(Result::is_ok) {
-                let (raft, latency) = (&in_flight.raft, start.elapsed());
+                let raft = &in_flight.raft;
+                let latency = start.elapsed();
                 let waiting = raft.proposals().waiting_time();
                 raft.0.batcher.pacer().record_latency(latency, waiting);
             }
@@ -163,7 +166,8 @@ impl HeldBatch {
         mut commands: Vec<Bytes>,
         traces: Vec<(usize, TraceContext)>,
     ) -> oneshot::Receiver<Outcomes> {
-        let (offset, count) = (self.commands.len(), commands.len());
+        let offset = self.commands.len();
+        let count = commands.len();
         let own = traces.into_iter().filter(|(position, _)| *position < count);
         self.traces.extend(own.map(|(position, trace)| (offset + position, trace)));
         self.bytes += total_bytes(&commands);

@@ -66,17 +66,21 @@ pub(super) fn check_leader(
 ) -> Option<Divergence> {
     let committed = committed?;
     let is_stale = vote.is_some_and(|vote| (leader.term, leader.node) < (vote.term, vote.node));
-    let conflicts = |id: LogId| match id.index == committed.index {
-        true => id != committed && !is_same_snapshot(id, committed),
-        false => (id.term, id.node) > (committed.term, committed.node),
+    let conflicts = |id: LogId| {
+        if id.index == committed.index {
+            id != committed && !is_same_snapshot(id, committed)
+        } else {
+            (id.term, id.node) > (committed.term, committed.node)
+        }
     };
     let mut covered = entries.into_iter().take_while(|id| id.index <= committed.index);
     let leader = MemberId(leader.node);
-    match is_restored(committed) {
+    if is_restored(committed) {
         // Every leader has the restored state, regardless of its term.
-        true => covered.any(conflicts).then_some(Divergence::SnapshotMismatch { leader }),
-        false => (!is_stale && covered.any(conflicts))
-            .then_some(Divergence::ConflictingCommit { leader, index: committed.index }),
+        covered.any(conflicts).then_some(Divergence::SnapshotMismatch { leader })
+    } else {
+        (!is_stale && covered.any(conflicts))
+            .then_some(Divergence::ConflictingCommit { leader, index: committed.index })
     }
 }
 

@@ -70,7 +70,8 @@ struct PeerRecord {
 impl HistoryCheck {
     pub(super) fn new(
         start: ProcessStart,
-        (applied_at_start, applied): (Option<LogId>, ApplyProgress),
+        applied_at_start: Option<LogId>,
+        applied: ApplyProgress,
         log: LogReader,
         peers: Peers,
     ) -> HistoryCheck {
@@ -191,9 +192,10 @@ impl HistoryCheck {
         loop {
             let connected = self.0.peers.connected_members().into_iter();
             let exchanges = join_all(connected.map(|id| self.exchange(id, EXCHANGE_TIMEOUT))).await;
-            match exchanges.iter().all(Result::is_ok) {
-                true => self.0.peers.next_connection().await,
-                false => sleep(RETRY_DELAY).await,
+            if exchanges.iter().all(Result::is_ok) {
+                self.0.peers.next_connection().await
+            } else {
+                sleep(RETRY_DELAY).await
             }
         }
     }

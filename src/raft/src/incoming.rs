@@ -61,19 +61,17 @@ impl RaftService {
         let raft = self.raft.acquire().await;
         // The wire format does not name the leader that authorized a transfer, so any transfer
         // overrides openraft's leader lease. That is safe because no read depends on that lease.
-        let leadership_transfer_from = match request.leadership_transfer {
-            true => Some(raft.with_raft_state(|state| *state.vote_ref()).await.map_err(failed)?),
-            false => None,
+        let leadership_transfer_from = if request.leadership_transfer {
+            Some(raft.with_raft_state(|state| *state.vote_ref()).await.map_err(failed)?)
+        } else {
+            None
         };
         let req = VoteRequest {
             vote: vote_to_open(request.vote),
             last_log_id: request.last.map(log_id_to_open),
             leadership_transfer_from,
         };
-        let result = match request.pre_vote {
-            true => raft.pre_vote(req).await,
-            false => raft.vote(req).await,
-        };
+        let result = if request.pre_vote { raft.pre_vote(req).await } else { raft.vote(req).await };
         let reply = result.map_err(failed)?;
         if !reply.vote_granted {
             self.raft.elections().record_rejected_vote(request.last);

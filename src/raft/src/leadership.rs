@@ -131,8 +131,10 @@ pub(super) struct Publishers {
 pub(super) async fn run(
     id: MemberId,
     supervisor: RaftSupervisor,
-    (contact, reconfigured): (LeaderContact, Arc<Notify>),
-    (out, mut participants): (Publishers, Participants),
+    contact: LeaderContact,
+    reconfigured: Arc<Notify>,
+    out: Publishers,
+    mut participants: Participants,
 ) {
     let mut instance = supervisor.current();
     let mut published = None;

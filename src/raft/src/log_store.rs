@@ -246,7 +246,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Vec<_> = entries.into_iter().map(convert).collect();
         entries.iter().for_each(|entry| self.reads.on_append(entry));
         let _stalls = fail::has_failpoints() && entries.iter().any(stalls_sync);
-        let (start, append_time) = (Instant::now(), self.append_time.clone());
+        let start = Instant::now();
+        let append_time = self.append_time.clone();
         let flushed = move |result| {
             fail::fail_point!("sync-stalled", _stalls, |_| ());
             drop(spans);

@@ -76,7 +76,9 @@ impl NetworkFactory {
         peers: Peers,
         leader: watch::Receiver<Option<MemberId>>,
         timeout: Duration,
-        (snapshots, tracer, history): (&OutgoingSnapshots, &EntryTraces, &HistoryCheck),
+        snapshots: &OutgoingSnapshots,
+        tracer: &EntryTraces,
+        history: &HistoryCheck,
         reads: Arc<LocalReads>,
     ) -> NetworkFactory {
         let snapshots = snapshots.clone();

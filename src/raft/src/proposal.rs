@@ -108,9 +108,10 @@ impl Proposals<'_> {
         async move {
             let mut outcomes = Vec::with_capacity(results.len());
             for result in results {
-                outcomes.push(match is_queued {
-                    true => outcome(result.await.ok(), &instance),
-                    false => Err(ProposeError::NotLeader),
+                outcomes.push(if is_queued {
+                    outcome(result.await.ok(), &instance)
+                } else {
+                    Err(ProposeError::NotLeader)
                 });
             }
             outcomes

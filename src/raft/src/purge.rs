@@ -30,9 +30,10 @@ impl LagTracker {
             let matched = last_index.saturating_sub(follower.lag);
             let prev = self.0.get(id).filter(|prev| matched < prev.last_index);
             let progressed = prev.is_some_and(|prev| follower.lag < prev.entries);
-            let progress_at = match progressed {
-                true => Some(Instant::now()),
-                false => prev.and_then(|prev| prev.progress_at),
+            let progress_at = if progressed {
+                Some(Instant::now())
+            } else {
+                prev.and_then(|prev| prev.progress_at)
             };
             (*id, Lag { entries: follower.lag, last_index, progress_at })
         };

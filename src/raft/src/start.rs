@@ -138,7 +138,8 @@ impl Raft {
     ) -> Result<(Raft, RaftService, FirstElection), StartError> {
         let contact = LeaderContact::default();
         let applier = deps.replay()?;
-        let (applied, tracer) = (applier.applied.clone(), applier.tracer.clone());
+        let applied = applier.applied.clone();
+        let tracer = applier.tracer.clone();
         let position = (applier.machine.position().applied, applied.clone());
         let reader = deps.log.reader();
         let history = HistoryCheck::new(deps.start, position, reader.clone(), deps.peers.clone());
@@ -214,9 +215,10 @@ impl Raft {
 /// Ensures that the next election uses a term above `min_term`, the cluster's term before it was
 /// restored or adopted. The saved vote is for no member.
 async fn raise_vote(log: &Log, min_term: u64) -> io::Result<()> {
-    match log.state().vote.map_or(0, |vote| vote.term) < min_term {
-        true => log.save_vote(Vote { term: min_term, node: 0, committed: false }).await,
-        false => Ok(()),
+    if log.state().vote.map_or(0, |vote| vote.term) < min_term {
+        log.save_vote(Vote { term: min_term, node: 0, committed: false }).await
+    } else {
+        Ok(())
     }
 }
 

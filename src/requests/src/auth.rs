@@ -299,7 +299,8 @@ impl Authenticator {
         caller: &Caller,
         check: impl FnOnce(Authorizer<'_>) -> Result<(), AuthzError>,
     ) -> Result<bool, Error> {
-        let (rules, snapshot) = (self.rules()?, self.deps().storage.snapshot());
+        let rules = self.rules()?;
+        let snapshot = self.deps().storage.snapshot();
         Ok(check(Authorizer::new(&rules, caller.principal(), &snapshot)).is_ok())
     }
 
@@ -417,9 +418,10 @@ impl Authenticator {
         if user.as_ref().is_some_and(auth::has_no_password) {
             return Err(Rejection::NoPasswordUser.into());
         }
-        match self.0.passwords.verify(password, user.map(|user| user.password)).await? {
-            true => Ok(()),
-            false => Err(Rejection::AuthenticationFailed.into()),
+        if self.0.passwords.verify(password, user.map(|user| user.password)).await? {
+            Ok(())
+        } else {
+            Err(Rejection::AuthenticationFailed.into())
         }
     }
 

@@ -80,7 +80,8 @@ impl Compactions {
     pub fn new(target: Option<Revision>, settings: Settings) -> Compactions {
         let (done, _) = watch::channel(None);
         let state = Mutex::new(State { target, ..State::default() });
-        let (wake, held) = (Notify::new(), Notify::new());
+        let wake = Notify::new();
+        let held = Notify::new();
         let hold = watch::Sender::new(Hold { removable: i64::MAX, error: None });
         Compactions(Arc::new(Inner { wake, state, done, hold, held, settings }))
     }
@@ -203,7 +204,8 @@ impl Compactions {
     }
 
     async fn hash(&self, storage: Storage, compacted: Compaction) -> Result<(), mvcc::Error> {
-        let (Compaction { from, to }, is_behind) = (compacted, self.is_behind());
+        let Compaction { from, to } = compacted;
+        let is_behind = self.is_behind();
         let hash = move || mvcc::View::new(storage.snapshot())?.compaction_hash(from, to);
         let hash = off_thread(move || no_yield_if(is_behind, hash)).await?;
         let mut state = self.lock();
@@ -227,7 +229,8 @@ impl Compactions {
             // Cannot fail: `self` has the sender.
             let _ = self.0.hold.subscribe().wait_for(|hold| hold.removable >= target.get()).await;
         }
-        let (start, is_behind) = (Instant::now(), self.is_behind());
+        let start = Instant::now();
+        let is_behind = self.is_behind();
         let mut owned = mem::take(compactor);
         let limit = self.0.settings.compaction_batch_limit;
         let revisions = usize::try_from(limit).ok().filter(|n| *n > 0).unwrap_or(DEFAULT_BATCH);
@@ -268,7 +271,8 @@ impl Compactions {
             (state.start.take_if(|(to, _)| *to == target), hash)
         };
         if let Some((_, start)) = start {
-            let (compact_revision, took) = (target.get(), start.elapsed());
+            let compact_revision = target.get();
+            let took = start.elapsed();
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             METRICS.compaction.total.add(took.as_secs_f64() * 1e3);
             METRICS.compaction.last.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));

@@ -78,7 +78,8 @@ impl Leases {
     /// # Errors
     /// Fails if no leader responds in time.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        let (deadline, (tx, rx)) = (self.deadline(), oneshot::channel());
+        let deadline = self.deadline();
+        let (tx, rx) = oneshot::channel();
         let batched = async {
             self.queue.send((id, tx)).await.ok()?;
             rx.await.ok()
@@ -101,7 +102,8 @@ impl Leases {
         if reply.gone {
             return Ok(None);
         }
-        let (remaining_secs, granted_secs) = (reply.remaining_secs, reply.granted_secs);
+        let remaining_secs = reply.remaining_secs;
+        let granted_secs = reply.granted_secs;
         Ok(Some(TimeToLive { remaining_secs, granted_secs }))
     }
 

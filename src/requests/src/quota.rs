@@ -239,7 +239,8 @@ impl Quota {
 
     /// Returns the space level of the fullest disk, logging any change from `before`.
     async fn check_disks(&self, before: DiskSpace) -> DiskSpace {
-        let (mut disks, storage) = (self.disks().clone(), self.0.storage.clone());
+        let mut disks = self.disks().clone();
+        let storage = self.0.storage.clone();
         let (disks, space) = off_thread(move || {
             for disk in &mut disks {
                 disk.set_rows(storage.row_count());
@@ -295,7 +296,8 @@ impl Quota {
 
     async fn propose(&self, action: AlarmAction, alarm: Alarm) -> Result<(), Error> {
         let alarm = alarm.to_wire();
-        let (action, member_id) = (action as i32, alarm.member_id);
+        let action = action as i32;
+        let member_id = alarm.member_id;
         let request = AlarmRequest { action, member_id, alarm: alarm.alarm };
         self.0.proposer.command(Operation::Alarm(request)).await.map(drop)
     }
@@ -346,7 +348,8 @@ impl Quota {
 
 /// Logs when `disk` becomes nearly full or recovers, and returns its space level.
 fn log_disk_space(disk: &Disk, before: DiskSpace) -> DiskSpace {
-    let (path, free_bytes) = (disk.dir().display(), disk.free());
+    let path = disk.dir().display();
+    let free_bytes = disk.free();
     match (before == DiskSpace::Low, disk.space() == DiskSpace::Low) {
         (false, true) => {
             warn!(%path, free_bytes, reserve_bytes = disk.reserve(), "disk is nearly full");

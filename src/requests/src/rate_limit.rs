@@ -139,7 +139,8 @@ impl RateLimiter {
 
     /// Returns the payer for an authenticated caller.
     pub fn payer(&self, creds: &PresentedCredentials, user: &str) -> Payer {
-        let (user, certificate) = (user.to_owned(), creds.certificate.clone());
+        let user = user.to_owned();
+        let certificate = creds.certificate.clone();
         Payer { usage: self.0.usage.clone(), user, certificate, connection: hash(creds.address) }
     }
 
@@ -154,7 +155,8 @@ impl RateLimiter {
         request: &R,
     ) -> Result<Option<Charge>, Error> {
         let Some(payers) = payer.payers() else { return Ok(None) };
-        let (mut priority, estimate) = (priority(request), request.estimate());
+        let mut priority = priority(request);
+        let estimate = request.estimate();
         if matches!(priority, Priority::NodeLease | Priority::Heartbeat)
             && let Some(key) = estimate.first().and_then(|item| Some(item.keys.as_ref()?.start()))
         {

@@ -383,12 +383,13 @@ impl ReadIndexBatcher {
         let sent = self.tracker.begin();
         // A follower attaches its vote; the leader knows its own. If the vote is not available
         // within a heartbeat interval, the leader requests it if needed.
-        let held = match self.leader.is_local() {
-            true => None,
-            false => timeout(self.raft.timing().heartbeat, self.raft.reads().current_vote())
+        let held = if self.leader.is_local() {
+            None
+        } else {
+            timeout(self.raft.timing().heartbeat, self.raft.reads().current_vote())
                 .await
                 .ok()
-                .flatten(),
+                .flatten()
         };
         let held =
             held.map(|VoteReport { voter, term, node }| HeldVote { member: voter.0, term, node });

@@ -69,7 +69,9 @@ impl SnapshotExporter {
     /// the caller.
     pub async fn save(&self) -> Result<SnapshotFile, Error> {
         let slot = self.slots.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
-        let (start, storage, dir) = (Instant::now(), self.storage.clone(), self.dir.clone());
+        let start = Instant::now();
+        let storage = self.storage.clone();
+        let dir = self.dir.clone();
         let task = off_thread(move || {
             let dir = dir.ok_or(io::ErrorKind::Unsupported).map_err(io::Error::from)?;
             let file = GuardedFile::new(ScratchFile::new(&dir, bbolt::REWRITTEN_BYTES), dir)?;

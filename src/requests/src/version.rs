@@ -82,14 +82,16 @@ impl VersionMonitor {
 
     /// Updates the cluster version as needed while this member is the leader.
     async fn monitor_version(&self) {
-        let (mut members, mut ticker) = (self.members.clone(), leader_ticker::<u32>(&self.raft));
+        let mut members = self.members.clone();
+        let mut ticker = leader_ticker::<u32>(&self.raft);
         while let Some(tries) = ticker.when(next_check(&mut members)).await {
             let cur = members.borrow_and_update().clone();
             if cur.cluster.is_none() {
                 continue;
             }
             *tries += 1;
-            let (versions, servers) = (cur.versions, self.min_version().await);
+            let versions = cur.versions;
+            let servers = self.min_version().await;
             let wait = versions.cluster.is_none() && servers.is_none() && *tries <= INITIAL_TICKS;
             if let Some(to) = versions.decide(servers).filter(|_| !wait) {
                 self.set(versions.cluster, to).await;

@@ -155,7 +155,9 @@ fn start(
 /// resources are free for a restart.
 fn run_member(
     config: &Config,
-    (credentials, jwt_files, keys): (Credentials, &[admin::KeyFile], Option<KeyStore>),
+    credentials: Credentials,
+    jwt_files: &[admin::KeyFile],
+    keys: Option<KeyStore>,
     is_traced: bool,
     watchdog: &Watchdog,
 ) -> Result<ExitAction> {
@@ -284,7 +286,8 @@ fn log_config(config: &Config, data_dir: &DataDir) {
     let listen = |urls: &[ListenUrl]| {
         urls.iter().map(|listen| listen.url.as_str()).collect::<Vec<_>>().join(",")
     };
-    let (settings, timing) = (&config.settings, config.timing.initial(None));
+    let settings = &config.settings;
+    let timing = config.timing.initial(None);
     info!(
         name = config.name,
         region = config.labels.region,
@@ -343,7 +346,8 @@ fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, orrery_tls::Error> {
             orrery_tls::Source::None => None,
             orrery_tls::Source::Files(files) => Some(files.as_ref().clone()),
             orrery_tls::Source::Automatic { years, protocol } => {
-                let (dir, hosts) = (fixtures.join(subdir), hosts(listeners));
+                let dir = fixtures.join(subdir);
+                let hosts = hosts(listeners);
                 Some(orrery_tls::TlsInfo::automatic(&dir, &hosts, *years, protocol.clone(), flags)?)
             }
         })

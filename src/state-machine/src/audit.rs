@@ -89,7 +89,8 @@ impl Auditing {
         &mut self,
         batch: &mut Batch<'_>,
         Draft { mut record, is_change }: Draft,
-        (effects, revision): (&Result<Effects, Rejection>, Revision),
+        effects: &Result<Effects, Rejection>,
+        revision: Revision,
     ) {
         match effects {
             Ok(effects) if !effects.events.is_empty() => {

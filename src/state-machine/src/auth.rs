@@ -107,10 +107,8 @@ impl Replicated for AuthUserAddRequest {
             return Err(Rejection::UserExists.into());
         }
         let options = self.options.unwrap_or(UserAddOptions { no_password: false });
-        let password = match options.no_password {
-            true => Bytes::new(),
-            false => decode_hash(&self.hashed_password)?,
-        };
+        let password =
+            if options.no_password { Bytes::new() } else { decode_hash(&self.hashed_password)? };
         let user =
             User { name: self.name.into(), password, roles: Vec::new(), options: Some(options) };
         table::put_user(state.batch, &user);
@@ -136,10 +134,8 @@ impl Replicated for AuthUserChangePasswordRequest {
 
     fn apply(self, state: State<'_, '_>) -> Result<Effects, ApplyError> {
         let user = user(state.batch, &self.name)?;
-        let password = match has_no_password(&user) {
-            true => Bytes::new(),
-            false => decode_hash(&self.hashed_password)?,
-        };
+        let password =
+            if has_no_password(&user) { Bytes::new() } else { decode_hash(&self.hashed_password)? };
         table::put_user(state.batch, &User { password, ..user });
         state.bump_auth_revision(vec![Change::TokensRevoked(self.name)])
     }

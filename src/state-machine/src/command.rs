@@ -208,7 +208,7 @@ impl State<'_, '_> {
         changes: impl FnOnce() -> Changes<'a>,
     ) -> Result<(), ApplyError> {
         let Accounting { config, usage, .. } = &*self.accounting;
-        prefix_quota::enforce((self.batch, *self.head), (config, usage), changes)
+        prefix_quota::enforce(self.batch, *self.head, config, usage, changes)
     }
 
     /// Writes one revision. The command must not be rejected from here on.

@@ -93,10 +93,7 @@ pub(super) fn put(
         Some(_) | None => request.value,
     };
     let old_lease = previous.and_then(|version| version.lease);
-    let lease = match request.ignore_lease {
-        true => old_lease,
-        false => LeaseId::from_wire(request.lease),
-    };
+    let lease = if request.ignore_lease { old_lease } else { LeaseId::from_wire(request.lease) };
     reattach(txn, &request.key, old_lease, lease);
     txn.put(request.key, value, lease, previous);
     let prev_kv = previous_kv.filter(|_| request.prev_kv);
@@ -136,9 +133,10 @@ pub(super) fn delete_range(
         prev_revs.extend(request.prev_kv.then_some(version.rev));
     }
     drop(live);
-    let prev_kvs = match request.prev_kv {
-        true => mvcc::read_all(&prev_revs, txn.rows(), Caching::Fill)?,
-        false => Vec::new(),
+    let prev_kvs = if request.prev_kv {
+        mvcc::read_all(&prev_revs, txn.rows(), Caching::Fill)?
+    } else {
+        Vec::new()
     };
     let deleted = i64::try_from(keys.len()).expect("key count fits in i64");
     delete_all(txn, keys);

@@ -132,7 +132,7 @@ impl Replicated for ForceNewCluster {
         let origin = Origin::ForcedRecovery.into();
         let revision = head.revision.get();
         let compaction = match recovery {
-            Some(recovery) => recovery.begin(batch, head, (&members, id))?,
+            Some(recovery) => recovery.begin(batch, head, &members, id)?,
             None => {
                 if members.cluster.is_none() {
                     table::put_cluster_id(batch, ClusterId(self.cluster_id));

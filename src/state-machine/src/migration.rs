@@ -28,9 +28,10 @@ pub(super) fn check(standby: &Standby, operation: &Operation) -> Result<(), Reje
         return operation.check_local(&standby.prefix).map_err(Rejection::Connection);
     }
     let CommandInfo { scope, permission, .. } = command_info(operation);
-    match scope == ApplyScope::Keys && permission != RequiredPermission::None {
-        true => Err(Rejection::Connection(StandbyError::Standby)),
-        false => Ok(()),
+    if scope == ApplyScope::Keys && permission != RequiredPermission::None {
+        Err(Rejection::Connection(StandbyError::Standby))
+    } else {
+        Ok(())
     }
 }
 

@@ -80,7 +80,8 @@ impl<'a> Changes<'a> {
     /// Returns the rejection for the first quota that the changes would exceed.
     fn check(
         &self,
-        (rows, rev): (&dyn Rows, Revision),
+        rows: &dyn Rows,
+        rev: Revision,
         limits: &[Limit],
         usage: &LimitUsage,
     ) -> Result<Option<Rejection>, Error> {
@@ -97,9 +98,10 @@ impl<'a> Changes<'a> {
             }
             let mut creates = false;
             for put in puts() {
-                let old = match put.ignore_value {
-                    true => Some(put.key.len() + put.value.len()),
-                    false => size_at(rows, &put.key, rev)?,
+                let old = if put.ignore_value {
+                    Some(put.key.len() + put.value.len())
+                } else {
+                    size_at(rows, &put.key, rev)?
                 };
                 creates |= old.is_none();
                 old.into_iter().for_each(|bytes| remove(&mut after, bytes));
@@ -134,15 +136,17 @@ impl<'a> Changes<'a> {
 
 /// Rejects a command that would exceed a quota.
 pub(super) fn enforce<'a>(
-    (rows, head): (&dyn Rows, Head),
-    (config, usage): (&BudgetsSet, &LimitUsage),
+    rows: &dyn Rows,
+    head: Head,
+    config: &BudgetsSet,
+    usage: &LimitUsage,
     changes: impl FnOnce() -> Changes<'a>,
 ) -> Result<(), ApplyError> {
     if config.counted.is_none() || observe_only(config) {
         return Ok(());
     }
     fail::fail_point!("limits-not-applied", |_| Ok(()));
-    match changes().check((rows, head.revision), config.limits(), usage)? {
+    match changes().check(rows, head.revision, config.limits(), usage)? {
         // A restored cluster keeps its quotas but restarts at the first format.
         Some(rejection) if Members::read(rows)?.format >= Format::QUOTAS => Err(rejection.into()),
         Some(_) | None => Ok(()),
@@ -167,7 +171,7 @@ pub fn predict(
         Write::Put(put) => Changes::from_put(put),
         Write::Txn(txn) => Changes::default().with_txn(txn, &TxnPath::evaluate(rows, head, txn)?),
     };
-    changes.check((rows, head.revision), config.limits(), &usage)
+    changes.check(rows, head.revision, config.limits(), &usage)
 }
 
 /// Returns the stored usage if it matches this revision and configuration.
@@ -194,7 +198,8 @@ pub(super) fn store(batch: &mut Batch<'_>, usage: &LimitUsage) {
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn count(
-    (rows, rev): (&dyn Rows, Revision),
+    rows: &dyn Rows,
+    rev: Revision,
     limits: &[Limit],
     cached: (&[Limit], &[PrefixUsage]),
 ) -> Result<LimitUsage, Error> {
@@ -218,7 +223,8 @@ pub fn count(
 /// Advances an earlier usage count to `head`. Returns `None` if the history in between is
 /// compacted.
 pub(super) fn catch_up(
-    (rows, head): (&dyn Rows, Head),
+    rows: &dyn Rows,
+    head: Head,
     limits: &[Limit],
     mut usage: LimitUsage,
 ) -> Result<Option<LimitUsage>, mvcc::Error> {

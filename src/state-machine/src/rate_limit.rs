@@ -43,9 +43,7 @@ impl Accounting {
         let config = read(rows)?;
         let usage = match prefix_quota::load(rows, head.revision, &config)? {
             Some(usage) => usage,
-            None => {
-                prefix_quota::count((rows, head.revision), config.limits(), Default::default())?
-            }
+            None => prefix_quota::count(rows, head.revision, config.limits(), Default::default())?,
         };
         Ok(Accounting::new(config, usage))
     }
@@ -64,7 +62,7 @@ impl Accounting {
     ) -> Result<(), Error> {
         let limits = self.config.limits();
         if matches!(effects.reply, Reply::Copied) {
-            self.usage = prefix_quota::count((rows, head.revision), limits, Default::default())?;
+            self.usage = prefix_quota::count(rows, head.revision, limits, Default::default())?;
         } else if !limits.is_empty() {
             prefix_quota::track_revision(rows, limits, &mut self.usage.prefixes, &effects.events)?;
         }
@@ -113,13 +111,13 @@ impl Replicated for Box<BudgetsSet> {
             return Err(Rejection::RateLimitsChanged.into());
         }
         let caught_up = match self.counted.clone() {
-            Some(usage) => prefix_quota::catch_up((batch, *head), self.limits(), usage)?,
+            Some(usage) => prefix_quota::catch_up(batch, *head, self.limits(), usage)?,
             None => None,
         };
         let cached = (accounting.config.limits(), &accounting.usage.prefixes[..]);
         let usage = match caught_up {
             Some(usage) => usage,
-            None => prefix_quota::count((batch, head.revision), self.limits(), cached)?,
+            None => prefix_quota::count(batch, head.revision, self.limits(), cached)?,
         };
         let config = BudgetsSet { version: index, ..*self };
         batch.put(Table::Meta, &MetaKey::Budgets.key(), config.encode_to_vec());

@@ -36,7 +36,8 @@ impl NewEpoch {
         &self,
         batch: &mut Batch<'_>,
         head: &mut Head,
-        (members, survivor): (&Members, MemberId),
+        members: &Members,
+        survivor: MemberId,
     ) -> Result<Option<Compaction>, ApplyError> {
         if members.cluster == Some(self.cluster) {
             return Ok(None);

@@ -229,11 +229,11 @@ impl Rows for Batch<'_> {
             None => (self.stored_version(key, rev)?, &self.layers[..]),
         };
         let overlays = layers.iter().filter_map(|layer| layer.overlay()).chain([&self.changes]);
-        layer::newest_version(overlays, (key, rev), found, merge)
+        layer::newest_version(overlays, key, rev, found, merge)
     }
 
     fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_> {
-        Cursor::new(self.snapshot, &self.layers, (table, end), Some(&self.changes))
+        Cursor::new(self.snapshot, &self.layers, table, end, Some(&self.changes))
     }
 
     fn key_counts(&self) -> Option<&KeyCountCache> {

@@ -88,10 +88,7 @@ impl BulkDeletion {
         let mut high = count;
         while low < high {
             let middle = low.midpoint(high);
-            match self.row(middle).0.as_slice() < from {
-                true => low = middle + 1,
-                false => high = middle,
-            }
+            if self.row(middle).0.as_slice() < from { low = middle + 1 } else { high = middle }
         }
         (low..count).map(|position| self.row(position))
     }

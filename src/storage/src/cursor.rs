@@ -68,10 +68,11 @@ impl<'a> Cursor<'a> {
     pub(super) fn new(
         snapshot: &'a Snapshot,
         layers: &'a [Arc<Layer>],
-        (table, end): (Table, UpperBound<'_>),
+        table: Table,
+        end: UpperBound<'_>,
         overlay: Option<&'a Overlay>,
     ) -> Cursor<'a> {
-        Cursor::with_caching(Caching::Fill, snapshot, layers, (table, end), overlay)
+        Cursor::with_caching(Caching::Fill, snapshot, layers, table, end, overlay)
     }
 
     /// Creates a cursor for a full table scan that does not populate the block cache.
@@ -80,7 +81,8 @@ impl<'a> Cursor<'a> {
             Caching::Bypass,
             snapshot,
             snapshot.layers(),
-            (table, UpperBound::Table),
+            table,
+            UpperBound::Table,
             None,
         )
     }
@@ -89,7 +91,8 @@ impl<'a> Cursor<'a> {
         caching: Caching,
         snapshot: &'a Snapshot,
         layers: &'a [Arc<Layer>],
-        (table, end): (Table, UpperBound<'_>),
+        table: Table,
+        end: UpperBound<'_>,
         overlay: Option<&'a Overlay>,
     ) -> Cursor<'a> {
         let end = end.key(table);

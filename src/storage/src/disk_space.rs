@@ -57,9 +57,10 @@ impl SizeUnit {
 /// Fails with [`io::ErrorKind::StorageFull`], or if the file system cannot be queried.
 pub fn check_free_space(dir: &Path) -> io::Result<()> {
     let disk = statvfs(dir)?;
-    match free(&disk) < SizeUnit::for_size(total(&disk)).times(8) {
-        true => Err(io::ErrorKind::StorageFull.into()),
-        false => Ok(()),
+    if free(&disk) < SizeUnit::for_size(total(&disk)).times(8) {
+        Err(io::ErrorKind::StorageFull.into())
+    } else {
+        Ok(())
     }
 }
 

@@ -112,9 +112,10 @@ impl Storage {
             path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"MANIFEST-"))
         };
         let files = children(dir).map_err(|error| files_error(dir, &error))?;
-        match files.iter().filter(is_manifest).any(|path| is_stale(path)) {
-            true => generation.replace_manifest().map(|()| true),
-            false => Ok(false),
+        if files.iter().filter(is_manifest).any(|path| is_stale(path)) {
+            generation.replace_manifest().map(|()| true)
+        } else {
+            Ok(false)
         }
     }
 

@@ -249,17 +249,19 @@ pub(super) fn engine_error(error: rocksdb::Error) -> Error {
     if error.kind() == rocksdb::ErrorKind::Corruption {
         verify::flag_corruption();
     }
-    match is_corrupt_or_missing(&error) {
-        true => Error::CorruptFiles(unpin(error.as_ref())),
-        false => Error::Engine(unpin(error.as_ref())),
+    if is_corrupt_or_missing(&error) {
+        Error::CorruptFiles(unpin(error.as_ref()))
+    } else {
+        Error::Engine(unpin(error.as_ref()))
     }
 }
 
 /// Converts the failure to open the database at `path`.
 pub(super) fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
-    match is_corrupt_or_missing(error) {
-        true => corrupt_files(path, error),
-        false => unusable_files(path, error),
+    if is_corrupt_or_missing(error) {
+        corrupt_files(path, error)
+    } else {
+        unusable_files(path, error)
     }
 }
 

@@ -72,7 +72,8 @@ pub(super) fn has_deletion(layers: &[Arc<Layer>]) -> bool {
 /// Fails if a row key is corrupt, or if `merge` fails.
 pub(super) fn newest_version<'a>(
     overlays: impl Iterator<Item = &'a Overlay>,
-    (key, rev): (&[u8], Revision),
+    key: &[u8],
+    rev: Revision,
     mut found: Option<FoundVersion>,
     merge: impl FnOnce() -> Result<Option<FoundVersion>, Error>,
 ) -> Result<Option<FoundVersion>, Error> {

@@ -122,9 +122,10 @@ impl Snapshot {
     /// Fails with [`Error::Cancelled`] if the read was cancelled.
     pub(super) fn yield_point(&self) -> Result<(), Error> {
         yield_cpu::maybe_yield();
-        match self.cancelled.get().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
-            true => Err(Error::Cancelled),
-            false => Ok(()),
+        if self.cancelled.get().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+            Err(Error::Cancelled)
+        } else {
+            Ok(())
         }
     }
 
@@ -242,9 +243,10 @@ pub(super) fn position(rows: &dyn Rows) -> Result<Position, Error> {
 
 impl Rows for Snapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        match table == Table::Meta && key == MetaKey::Head.key() {
-            true => self.point.head.get_or_init(|| self.read(table, key)).clone(),
-            false => self.read(table, key),
+        if table == Table::Meta && key == MetaKey::Head.key() {
+            self.point.head.get_or_init(|| self.read(table, key)).clone()
+        } else {
+            self.read(table, key)
         }
     }
 
@@ -262,11 +264,11 @@ impl Rows for Snapshot {
         }
         let stored = seek_version(&mut self.version_iter(), key, rev)?;
         let overlays = self.layers().iter().filter_map(|layer| layer.overlay());
-        layer::newest_version(overlays, (key, rev), stored, merge)
+        layer::newest_version(overlays, key, rev, stored, merge)
     }
 
     fn cursor_to(&self, table: Table, end: UpperBound<'_>) -> Cursor<'_> {
-        Cursor::new(self, self.layers(), (table, end), None)
+        Cursor::new(self, self.layers(), table, end, None)
     }
 
     fn key_counts(&self) -> Option<&KeyCountCache> {

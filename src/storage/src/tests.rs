@@ -277,7 +277,7 @@ fn transfer_resumes_after_last_chunk() {
         assert!(!import.is_complete());
         let (checksum, last_key) = import.progress();
         let mut rest = 0;
-        for chunk in snapshot.export().resume((checksum, &last_key)) {
+        for chunk in snapshot.export().resume(checksum, &last_key) {
             import.chunk(chunk.unwrap()).unwrap();
             rest += 1;
         }

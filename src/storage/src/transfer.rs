@@ -47,7 +47,7 @@ impl<'a> Export<'a> {
     }
 
     /// Resumes an interrupted transfer from the receiver's [`Import::progress`].
-    pub fn resume(mut self, (checksum, last_key): (u32, &[u8])) -> Export<'a> {
+    pub fn resume(mut self, checksum: u32, last_key: &[u8]) -> Export<'a> {
         if !last_key.is_empty() {
             self.checksum = checksum;
             self.next = Some([last_key, &[0]].concat());

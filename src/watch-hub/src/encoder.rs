@@ -59,7 +59,8 @@ impl WatchHub {
         &self,
         responses: BoxStream<'static, Result<WatchResponse, E>>,
     ) -> BoxStream<'static, Result<Bytes, E>> {
-        let (hub, events) = (self.clone(), VecDeque::new());
+        let hub = self.clone();
+        let events = VecDeque::new();
         let encoder = Encoder { hub, responses, events, offset: 0, read: None, error: None };
         self.evictable(encoder.boxed(), || Err(EncodeError::Evicted.into())).boxed()
     }
@@ -68,7 +69,8 @@ impl WatchHub {
     async fn complete(self, events: Vec<SharedEvent>) -> Result<Vec<SharedEvent>, EncodeError> {
         let permit = self.clone().send_permit().await;
         off_thread(move || {
-            let (_permit, view) = (permit, (self.inner.open)()?);
+            let _permit = permit;
+            let view = (self.inner.open)()?;
             let complete = |event: SharedEvent| {
                 if event.deferred_bytes() == 0 {
                     return Ok(event);

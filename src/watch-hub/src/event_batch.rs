@@ -51,7 +51,9 @@ impl SharedBatch {
         events: Events,
         wants_prev: impl Fn(usize, &[u8]) -> bool,
     ) -> SharedBatch {
-        let (mut len, mut size, mut needs_prev) = (0, 0, Vec::new());
+        let mut len = 0;
+        let mut size = 0;
+        let mut needs_prev = Vec::new();
         events.for_each_key(|key, single| {
             let event = single.map(|single| &single.event);
             if !event.is_some_and(is_create) && wants_prev(len, key) {
@@ -91,7 +93,8 @@ impl SharedBatch {
 
     /// Reads the previous versions from `view`.
     pub(crate) fn read_prev_kvs(&self, view: &dyn History) -> Result<Vec<SharedEvent>, Error> {
-        let (mut total, pinned) = (0, LazyCell::new(|| PinnedView::new(view.share())));
+        let mut total = 0;
+        let pinned = LazyCell::new(|| PinnedView::new(view.share()));
         let fetch = |(i, replaced): &(usize, _)| {
             let event = &self.events[*i];
             let prev = prev_field(view, event, *replaced)?;

@@ -121,7 +121,8 @@ impl WatchHub {
 
     async fn free_memory(self) {
         let _turn = self.inner.evictable.search.lock().await;
-        let (start, is_full) = (Instant::now(), || orrery_memory::pressure() == Pressure::Full);
+        let start = Instant::now();
+        let is_full = || orrery_memory::pressure() == Pressure::Full;
         while is_full() {
             sleep(POLL_INTERVAL).await;
             if is_full() {

@@ -54,7 +54,8 @@ impl Feed {
     /// the same events: a stalled stream then holds no memory, and an active one catches up.
     pub(crate) fn push(&self, batch: &Arc<SharedBatch>, limits: FeedLimits, pressure: Pressure) {
         let mut state = self.state();
-        let (revision, size) = (batch.revision, batch.size);
+        let revision = batch.revision;
+        let size = batch.size;
         let full = state.queue.len() >= limits.batches || state.bytes + size > limits.bytes;
         let is_over_budget = match pressure {
             // All streams share one batch, whereas several may each read their own.

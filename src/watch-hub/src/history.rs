@@ -122,7 +122,9 @@ pub(crate) enum Chunk {
 
 impl HistoryRead {
     pub(crate) fn new(from: Revision, max_bytes: usize) -> HistoryRead {
-        let (watchers, ranges, prev_ranges) = (Vec::new(), Vec::new(), Vec::new());
+        let watchers = Vec::new();
+        let ranges = Vec::new();
+        let prev_ranges = Vec::new();
         HistoryRead { from, max_bytes, watchers, ranges, prev_ranges }
     }
 
@@ -161,7 +163,8 @@ impl HistoryRead {
     fn events(&self, view: &dyn History, events_max: usize) -> Result<Chunk, mvcc::Error> {
         let (history, mut until) =
             view.history(&self.ranges, self.from, (self.max_bytes, events_max))?;
-        let (mut changes, mut prev_bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut prev_bytes = 0;
         for change in history {
             if prev_bytes >= self.max_bytes {
                 until = change.revision;

@@ -119,7 +119,8 @@ impl History for MemHistory {
         (max_bytes, _): (usize, usize),
     ) -> Result<(Vec<Change>, Revision), mvcc::Error> {
         assert!(self.compact_rev.is_none_or(|rev| rev <= from), "read is compacted");
-        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
         for change in self.changes.iter().filter(|change| change.revision >= from) {
             if bytes >= max_bytes {
                 return Ok((changes, change.revision));

@@ -71,7 +71,7 @@ impl ResponseBuilder {
                     let event = watcher.take(batch, i);
                     let bytes = event.encoded_len();
                     self.bytes += bytes;
-                    let part = self.part((id, watcher), batch.revision, max_bytes);
+                    let part = self.part(id, watcher, batch.revision, max_bytes);
                     part.bytes += bytes;
                     part.events.push(event);
                 }
@@ -95,9 +95,10 @@ impl ResponseBuilder {
             // Clients may resume after the header's revision, so it must not cover a later part.
             let head = head.filter(|_| last.get(&watch_id) == Some(&newest));
             let resp = WatchResponse { events, ..response(watch_id, head.or(Some(newest))) };
-            match fragment {
-                true => outbox.extend(fragments(resp, max_fragment_bytes)),
-                false => outbox.push_back(resp),
+            if fragment {
+                outbox.extend(fragments(resp, max_fragment_bytes))
+            } else {
+                outbox.push_back(resp)
             }
         }
     }
@@ -106,7 +107,8 @@ impl ResponseBuilder {
     /// necessary. `max_bytes` is an upper bound on their size.
     fn part(
         &mut self,
-        (watch_id, watcher): (i64, &mut Watcher),
+        watch_id: i64,
+        watcher: &mut Watcher,
         revision: Revision,
         max_bytes: usize,
     ) -> &mut Part {

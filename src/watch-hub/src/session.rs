@@ -194,7 +194,8 @@ impl WatchHub {
         self,
         view: Option<SharedView>,
         read: HistoryRead,
-        (permit, charge): (OwnedSemaphorePermit, RatePermit),
+        permit: OwnedSemaphorePermit,
+        charge: RatePermit,
     ) -> Result<(HistoryRead, Chunk, RatePermit), Error> {
         off_thread(move || {
             let _permit = permit;
@@ -213,7 +214,8 @@ impl WatchHub {
     async fn load_prev_kvs(self, batches: Vec<Arc<SharedBatch>>) -> Result<ReadResult, Error> {
         for batch in batches {
             let fetch = async || {
-                let (hub, owned) = (self.clone(), Arc::clone(&batch));
+                let hub = self.clone();
+                let owned = Arc::clone(&batch);
                 let fetch = move || owned.read_prev_kvs((hub.inner.open)()?.as_ref());
                 if batch.pending_lookups() <= INLINE_LOOKUPS_MAX {
                     fetch()

@@ -144,9 +144,10 @@ impl Stream {
 
     /// Queues a progress request. Requests are coalesced into one while any watcher is unsynced.
     fn request_progress(&mut self) {
-        self.progress_requests = match self.unsynced.is_empty() {
-            true => (self.progress_requests + 1).min(PROGRESS_REQUESTS_MAX),
-            false => 1,
+        self.progress_requests = if self.unsynced.is_empty() {
+            (self.progress_requests + 1).min(PROGRESS_REQUESTS_MAX)
+        } else {
+            1
         };
     }
 

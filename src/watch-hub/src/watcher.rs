@@ -75,9 +75,10 @@ impl Watcher {
             prev_kv: request.prev_kv,
             last_part: 0,
             fragment: request.fragment,
-            progress: match request.progress_notify {
-                true => Progress::WhenIdle { idle: true },
-                false => Progress::OnRequest,
+            progress: if request.progress_notify {
+                Progress::WhenIdle { idle: true }
+            } else {
+                Progress::OnRequest
             },
             no_put: request.filters().any(|filter| filter == FilterType::Noput),
             no_delete: request.filters().any(|filter| filter == FilterType::Nodelete),
@@ -135,7 +136,9 @@ pub(crate) fn fragments(resp: WatchResponse, max_bytes: usize) -> Vec<WatchRespo
     }
     let empty = WatchResponse { events: Vec::new(), fragment: true, ..resp };
     let empty_size = empty.encoded_len();
-    let (mut parts, mut part, mut size) = (Vec::new(), empty.clone(), empty_size);
+    let mut parts = Vec::new();
+    let mut part = empty.clone();
+    let mut size = empty_size;
     for event in resp.events {
         let added = field_size(event.encoded_len());
         if !part.events.is_empty() && size + added >= max_bytes {

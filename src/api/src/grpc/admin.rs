@@ -28,7 +28,8 @@ struct AdminService {
 }
 
 pub(crate) fn service(node: &Node, header: &Header) -> Service {
-    let (admin, admission) = (node.admin.clone(), node.admission.clone());
+    let admin = node.admin.clone();
+    let admission = node.admission.clone();
     let service =
         AdminService { admin, router: node.router.clone(), admission, header: header.clone() };
     care_server::methods(service.into())
@@ -86,7 +87,8 @@ impl care_server::Care for AdminService {
     }
 
     async fn check_clocks(&self, _: Request<CareStatusRequest>) -> RpcResult<CareStatusResponse> {
-        let (members, header) = (self.admin.check_clocks().await, self.header.without_revision());
+        let members = self.admin.check_clocks().await;
+        let header = self.header.without_revision();
         Ok(Response::new(CareStatusResponse { header, members, ..Default::default() }))
     }
 

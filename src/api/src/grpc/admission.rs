@@ -34,7 +34,8 @@ impl CallAdmission {
         {
             return Ok(permit);
         }
-        let (creds, message) = (credentials::extract(request), request.get_ref());
+        let creds = credentials::extract(request);
+        let message = request.get_ref();
         if let Err(invalid) = validity {
             Box::pin(self.admission.check_invalid(&creds, message)).await?;
             return Err(invalid.into());

@@ -109,7 +109,8 @@ impl auth_server::Auth for Auth {
 
     async fn user_add(&self, req: Request<AuthUserAddRequest>) -> RpcResult<AuthUserAddResponse> {
         self.require_root(&req).await?;
-        let (creds, add) = (credentials::extract(&req), req.into_inner());
+        let creds = credentials::extract(&req);
+        let add = req.into_inner();
         let add = self.auth.hash_user_add(add).await?;
         let header = self.change_as(&creds, add).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
@@ -120,7 +121,8 @@ impl auth_server::Auth for Auth {
         req: Request<AuthUserChangePasswordRequest>,
     ) -> RpcResult<AuthUserChangePasswordResponse> {
         self.require_root(&req).await?;
-        let (creds, change) = (credentials::extract(&req), req.into_inner());
+        let creds = credentials::extract(&req);
+        let change = req.into_inner();
         let change = self.auth.hash_password_change(change).await?;
         let header = self.change_as(&creds, change).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
@@ -132,7 +134,7 @@ impl auth_server::Auth for Auth {
     ) -> RpcResult<AuthenticateResponse> {
         let AuthenticateRequest { name, password } = req.get_ref();
         let creds = credentials::extract(&req);
-        let (token, revision) = self.admission.log_in(&creds, (name, password)).await?;
+        let (token, revision) = self.admission.log_in(&creds, name, password).await?;
         Ok(Response::new(AuthenticateResponse { header: self.header.at(revision), token }))
     }
 
@@ -147,7 +149,8 @@ impl auth_server::Auth for Auth {
     }
 
     async fn user_get(&self, req: Request<AuthUserGetRequest>) -> RpcResult<AuthUserGetResponse> {
-        let (creds, AuthUserGetRequest { name }) = (credentials::extract(&req), req.into_inner());
+        let creds = credentials::extract(&req);
+        let AuthUserGetRequest { name } = req.into_inner();
         let view = self.view().await?;
         self.admission.check(&creds, &view, |authz| authz.self_or_root(&name)).await?;
         let user = view.user(&name).map_err(Error::from)?;
@@ -168,8 +171,8 @@ impl auth_server::Auth for Auth {
     }
 
     async fn role_get(&self, req: Request<AuthRoleGetRequest>) -> RpcResult<AuthRoleGetResponse> {
-        let (creds, AuthRoleGetRequest { role: name }) =
-            (credentials::extract(&req), req.into_inner());
+        let creds = credentials::extract(&req);
+        let AuthRoleGetRequest { role: name } = req.into_inner();
         let view = self.view().await?;
         self.admission.check(&creds, &view, |authz| authz.role_or_root(&name)).await?;
         let role = view.role(&name).map_err(Error::from)?;

@@ -99,9 +99,10 @@ pub(crate) struct ReadRequirement {
 impl ReadRequirement {
     /// Returns the requirement of an unmodified etcd client.
     fn plain(serializable: bool) -> ReadRequirement {
-        let (level, freshness) = match serializable {
-            true => (Level::Prefix, Freshness::Any),
-            false => (Level::Strong, Freshness::Linearizable),
+        let (level, freshness) = if serializable {
+            (Level::Prefix, Freshness::Any)
+        } else {
+            (Level::Strong, Freshness::Linearizable)
         };
         ReadRequirement { level, freshness, min_rev: None, timeout: None, report: false }
     }

@@ -14,7 +14,8 @@ pub(crate) fn service(node: &Node) -> Service {
 
 impl diagnosis_server::Diagnosis for DiagnosisService {
     async fn diagnose(&self, req: Request<DiagnoseRequest>) -> RpcResult<DiagnoseResponse> {
-        let (creds, req) = (credentials::extract(&req), req.into_inner());
+        let creds = credentials::extract(&req);
+        let req = req.into_inner();
         self.0.admission.require_root(&creds, &req.user, &req.password).await?;
         Ok(Response::new(self.0.diagnose(req.depth()).await.0))
     }

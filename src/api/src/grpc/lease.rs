@@ -69,10 +69,12 @@ impl lease_server::Lease for Lease {
         &self,
         req: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
-        let (service, creds) = (self.clone(), credentials::extract(&req));
+        let service = self.clone();
+        let creds = credentials::extract(&req);
         let on_error = |_: &Status| METRICS.watch.stream_failed("lease-keepalive");
         let renew = move |id| {
-            let (service, creds) = (service.clone(), creds.clone());
+            let service = service.clone();
+            let creds = creds.clone();
             async move { service.renew(&creds, id).await }
         };
         let requests = req.into_inner().inspect_err(on_error);
@@ -111,7 +113,8 @@ impl Lease {
         &self,
         req: Request<LeaseTimeToLiveRequest>,
     ) -> RpcResult<LeaseTimeToLiveResponse> {
-        let (creds, req) = (credentials::extract(&req), req.into_inner());
+        let creds = credentials::extract(&req);
+        let req = req.into_inner();
         let LeaseTimeToLiveRequest { id, keys: with_keys } = req;
         let (ttl, keys) = match LeaseId::from_wire(id) {
             Some(id) => {
@@ -164,7 +167,8 @@ impl Lease {
         // Read the header first, or the renewal could appear to succeed after the lease's
         // revocation.
         let header = self.header.latest().await?;
-        let (admission, renewal) = (&self.calls.admission, LeaseKeepAliveRequest { id });
+        let admission = &self.calls.admission;
+        let renewal = LeaseKeepAliveRequest { id };
         admission.check_renewal(creds, &renewal).await?;
         if let Some(mut charge) = admission.admit(creds, &renewal).await?.charge {
             charge.pay(&[]);

@@ -86,7 +86,8 @@ impl maintenance_server::Maintenance for Maintenance {
 
     /// Listing alarms is linearizable, as in etcd, where it goes through the log.
     async fn alarm(&self, req: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
-        let (creds, req) = (credentials::extract(&req), req.into_inner());
+        let creds = credentials::extract(&req);
+        let req = req.into_inner();
         let action = AlarmAction::try_from(req.action);
         let role = match action {
             Ok(AlarmAction::Get) => RequiredRole::User,

@@ -192,7 +192,9 @@ impl Drop for Waiter {
         if self.on_drop == OnDrop::Keep || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        let (client, key, created) = (self.queue.client.clone(), self.key.clone(), self.created);
+        let client = self.queue.client.clone();
+        let key = self.key.clone();
+        let created = self.created;
         let oldest = (self.on_drop == OnDrop::LeaveUnlessFirst).then(|| self.queue.oldest());
         let cleanup = async move {
             if let Some(oldest) = oldest

@@ -40,27 +40,32 @@ impl regions_server::Regions for Regions {
     }
 
     async fn set_priorities(&self, request: Request<RegionsSetPrioritiesRequest>) -> ChangeResult {
-        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let request = request.into_inner();
         self.respond(self.regions.set_priorities(&creds, &request).await)
     }
 
     async fn failover(&self, request: Request<RegionsFailoverRequest>) -> ChangeResult {
-        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let request = request.into_inner();
         self.respond(self.regions.failover(&creds, &request).await)
     }
 
     async fn offline(&self, request: Request<RegionsOfflineRequest>) -> ChangeResult {
-        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let request = request.into_inner();
         self.respond(self.regions.offline(&creds, &request).await)
     }
 
     async fn online(&self, request: Request<RegionsOnlineRequest>) -> ChangeResult {
-        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let request = request.into_inner();
         self.respond(self.regions.online(&creds, &request).await)
     }
 
     async fn configure(&self, request: Request<RegionsConfigureRequest>) -> ChangeResult {
-        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let request = request.into_inner();
         self.respond(self.regions.configure(&creds, &request).await)
     }
 
@@ -68,7 +73,8 @@ impl regions_server::Regions for Regions {
         &self,
         request: Request<RegionsForceRecoverRequest>,
     ) -> RpcResult<RegionsForceRecoverResponse> {
-        let (creds, request) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let request = request.into_inner();
         self.admission.require_root(&creds, &request.user, &request.password).await?;
         // A new member may have received keys, but not yet the users that protect them.
         if request.accept_data_loss && !self.status.has_initial_state() {

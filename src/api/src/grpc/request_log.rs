@@ -69,7 +69,8 @@ impl RequestLog {
 
     fn log(&self, slow: Duration, stats: impl FnOnce() -> Stats) {
         let took = self.start.elapsed();
-        let (is_debug, is_slow) = (tracing::enabled!(tracing::Level::DEBUG), is_slow(took, slow));
+        let is_debug = tracing::enabled!(tracing::Level::DEBUG);
+        let is_slow = is_slow(took, slow);
         if !(is_debug || is_slow && SLOW_REQUESTS.admits(self.start + took)) {
             return;
         }
@@ -356,7 +357,8 @@ fn delete_text(delete: &DeleteRangeRequest) -> String {
 fn txn_text(txn: &TxnRequest) -> String {
     let mut compares = String::new();
     for compare in &txn.compare {
-        let (result, target) = (compare.result.into(), compare.target.into());
+        let result = compare.result.into();
+        let target = compare.target.into();
         let text = ProtoText::default()
             .number("result", result)
             .number("target", target)

@@ -17,7 +17,8 @@ const CHUNKS_AHEAD: usize = 32;
 pub(crate) fn stream(mut file: SnapshotFile) -> ReceiverStream<Result<SnapshotResponse, Status>> {
     let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
     tokio::task::spawn_blocking(move || {
-        let (start, total_bytes) = (Instant::now(), file.size());
+        let start = Instant::now();
+        let total_bytes = file.size();
         let version = file.storage_version();
         let storage_version = version.map(|version| version.to_string()).unwrap_or_default();
         info!(total_bytes, storage_version, "sending database snapshot to client");

@@ -99,8 +99,10 @@ impl watch_server::Watch for Watch {
         let interval = interval(self.progress_interval, opened);
         let header = self.header.clone();
         let fill = move |response: &mut Option<ResponseHeader>| header.fill(response);
-        let (admission, creds) = (self.admission.clone(), credentials::extract(&request));
-        let (router, split) = (self.router.clone(), SplitStream::new(&self.router));
+        let admission = self.admission.clone();
+        let creds = credentials::extract(&request);
+        let router = self.router.clone();
+        let split = SplitStream::new(&self.router);
         let session = session.metered(admission.payer(&creds).await);
         let is_split = split.is_some();
         let admit = async move |create: &WatchCreateRequest, watchers: &mut Watchers| {
@@ -112,7 +114,7 @@ impl watch_server::Watch for Watch {
             Ok(())
         };
         let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
-        let responses = responses((session, split), request.into_inner(), triggers, fill, admit);
+        let responses = responses(session, split, request.into_inner(), triggers, fill, admit);
         // tonic would encode each response anew for every stream. The hub encodes an event once for
         // all, so the stream for tonic is empty, and the interceptor sends the one in the extension.
         let mut response = Response::new(stream::empty().boxed());
@@ -169,9 +171,11 @@ struct StreamState<R, A> {
 
 /// Returns the response stream, which runs until it fails or is dropped.
 fn responses<R, F, A>(
-    (session, split): (WatchSession, Option<Box<SplitStream>>),
+    session: WatchSession,
+    split: Option<Box<SplitStream>>,
     requests: R,
-    (interval, end): (Interval, Option<EndNotice>),
+    interval: Interval,
+    end: Option<EndNotice>,
     fill: F,
     admit: A,
 ) -> impl Stream<Item = Result<WatchResponse, Status>>
@@ -180,7 +184,8 @@ where
     F: Fn(&mut Option<ResponseHeader>),
     A: AsyncFn(&WatchCreateRequest, &mut Watchers) -> Result<(), Status>,
 {
-    let (requests, watchers) = (Some(requests), Watchers::default());
+    let requests = Some(requests);
+    let watchers = Watchers::default();
     let state = StreamState { session, split, requests, interval, end, admit, watchers };
     // Boxed because the state is moved several times per batch.
     let mut batches = Box::pin(stream::unfold(Some(Box::new(state)), async |state| {
@@ -345,7 +350,7 @@ mod tests {
         };
         (
             requests,
-            responses((hub.open(1 << 20), None), received, (interval, None), fill, admit).boxed(),
+            responses(hub.open(1 << 20), None, received, interval, None, fill, admit).boxed(),
         )
     }
 

@@ -69,8 +69,8 @@ pub struct HttpConfig {
 
 impl From<&Settings> for HttpConfig {
     fn from(settings: &Settings) -> HttpConfig {
-        let (interval, timeout) =
-            (settings.grpc_keepalive_interval, settings.grpc_keepalive_timeout);
+        let interval = settings.grpc_keepalive_interval;
+        let timeout = settings.grpc_keepalive_timeout;
         // As in etcd, 0 for either setting disables pings.
         let pings = !interval.is_zero() && !timeout.is_zero();
         HttpConfig {
@@ -395,7 +395,8 @@ impl Service<Request<Incoming>> for ConnService {
         if self.slot.has_permit() || is_probe(&request) || self.slot.try_acquire() {
             return Either::Left(self.svc.call(request));
         }
-        let (svc, slot) = (self.svc.clone(), self.slot.clone());
+        let svc = self.svc.clone();
+        let slot = self.slot.clone();
         Either::Right(Box::pin(async move {
             slot.acquire().await;
             svc.call(request).await

@@ -76,7 +76,9 @@ impl Activity {
 
     /// Takes samples until Raft stops.
     pub(super) async fn run(&self) {
-        let (mut leaders, mut last, mut ticks) = (self.status.leader(), None, interval(INTERVAL));
+        let mut leaders = self.status.leader();
+        let mut last = None;
+        let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let current = *leaders.borrow_and_update();
@@ -107,7 +109,8 @@ impl Activity {
     fn interval_until(&self, end: &Sample) -> Interval {
         let start =
             self.state().samples.back().filter(|start| start.at < end.at).unwrap_or(end).clone();
-        let (status, requests) = (self.status.current(), end.requests.since(&start.requests));
+        let status = self.status.current();
+        let requests = end.requests.since(&start.requests);
         let point = ActivityPoint {
             age_seconds: 0,
             requests_per_second: requests.count() as f32
@@ -125,7 +128,8 @@ impl Activity {
 
     /// Returns the points and events of the requested period.
     pub(super) fn recent(&self, request: ActivityRequest) -> MemberActivity {
-        let (span, now) = (Duration::from_secs(request.span_seconds.into()), self.sample());
+        let span = Duration::from_secs(request.span_seconds.into());
+        let now = self.sample();
         let is_recent = |interval: &Interval| now.at - interval.end <= span;
         let mut intervals =
             Vec::from_iter(self.state().intervals.iter().copied().filter(is_recent));

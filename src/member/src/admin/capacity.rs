@@ -106,7 +106,8 @@ fn objection(name: &str, space: Option<MemberCapacity>, settings: Capacity) -> O
     };
     let quota = MemberCapacity { cluster: Some(settings), ..space }.quota()?;
     let is_raised = space.quota().is_none_or(|current| quota > current);
-    let (size, new) = (HumanBytes(space.db_size), HumanBytes(quota));
+    let size = HumanBytes(space.db_size);
+    let new = HumanBytes(quota);
     match space.room() {
         _ if space.db_size >= quota => {
             Some(format!("{name} stores {size}, so a quota of {new} would stop writes"))

@@ -21,7 +21,8 @@ const ROTATE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Returns the encryption tasks, if the member has data keys.
 pub(super) fn for_member(ctx: &AdminContext, quota: &Quota) -> Option<Encryption> {
-    let (keys, storage) = (ctx.options.keys.clone()?, ctx.storage.clone());
+    let keys = ctx.options.keys.clone()?;
+    let storage = ctx.storage.clone();
     Some(Encryption::new(EncryptionDeps {
         keys,
         data_dir: ctx.options.data_dir.clone(),
@@ -37,9 +38,10 @@ impl Admin {
         let members = self.ctx.members();
         let rotate = async |id: MemberId| {
             let query = Query::RotateKey(RotateKeysRequest {});
-            let reply = match self.ctx.is_connected(id) {
-                true => self.ctx.call(id, query, ROTATE_TIMEOUT).await,
-                false => Err(AdminRpcError::NoResponse),
+            let reply = if self.ctx.is_connected(id) {
+                self.ctx.call(id, query, ROTATE_TIMEOUT).await
+            } else {
+                Err(AdminRpcError::NoResponse)
             };
             let (key, error) = match reply {
                 Ok(reply) => (reply.data_key, String::new()),

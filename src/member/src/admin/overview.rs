@@ -105,8 +105,10 @@ impl Admin {
         if let Ok(mut due) = due.clone().try_lock_owned()
             && due.is_none_or(|due| due <= Instant::now())
         {
-            let (snapshot, start) = (self.ctx.storage.snapshot(), Instant::now());
-            let (last, raft) = (last.clone(), self.ctx.raft.clone());
+            let snapshot = self.ctx.storage.snapshot();
+            let start = Instant::now();
+            let last = last.clone();
+            let raft = self.ctx.raft.clone();
             tokio::spawn(async move {
                 let _guard = snapshot.cancel_on_drop();
                 // Read errors are ignored here; more critical readers report them.
@@ -128,7 +130,8 @@ impl Admin {
 }
 
 fn collect_stats(view: &View) -> Result<KeyspaceStats, mvcc::Error> {
-    let (unix_ms, mut kinds) = (now_ms(), view.keys().digest_keys(view.keys().revision().get())?);
+    let unix_ms = now_ms();
+    let mut kinds = view.keys().digest_keys(view.keys().revision().get())?;
     kinds.sort_by_key(|kind| Reverse(kind.bytes));
     Ok(KeyspaceStats { kinds, leases: view.leases()?.len(), unix_ms })
 }

@@ -40,7 +40,9 @@ impl Admin {
 
     /// Returns this member's report, without probing its links.
     pub async fn local_report(&self) -> MemberReport {
-        let (ctx, members, status) = (&self.ctx, self.ctx.members(), self.status.current());
+        let ctx = &self.ctx;
+        let members = self.ctx.members();
+        let status = self.status.current();
         let view = ctx.reader.view(Freshness::Any).await.ok();
         let keys = view.as_ref().map(|view| view.keys());
         let (revision, is_compacted) =
@@ -57,7 +59,8 @@ impl Admin {
             futures::join!(self.certificates(), key_files, self.excluded_data());
         let (quota_forecast, disk_forecast) = self.activity.forecasts();
         let retention = members.capacity.effective_retention(ctx.options.retention);
-        let (care, (changes, leader_age)) = (self.local_status(), self.activity.leader_changes());
+        let care = self.local_status();
+        let (changes, leader_age) = self.activity.leader_changes();
         let (disk_free, disk_reserve) = self.quota.fullest_disk().unwrap_or_default();
         MemberReport {
             id: ctx.identity.member.0,
@@ -149,7 +152,8 @@ impl Admin {
         let usual = raft.peers().lowest_round_trip(id).unwrap_or_default().as_micros() as u64;
         let mut best: Option<(Duration, i64)> = None;
         for _ in 0..PROBES {
-            let (start, sent_ms) = (Instant::now(), now_ms());
+            let start = Instant::now();
+            let sent_ms = now_ms();
             let clock =
                 match self.ctx.call(id, Query::Clock(ClockRequest {}), deadline - start).await {
                     Ok(reply) => reply.now,

@@ -6,7 +6,8 @@ use orrery_tables::{alarm::Alarms, membership::Members};
 
 /// Records changes until the member stops.
 pub(super) async fn record_changes(status: &StatusHandle) {
-    let (mut alarms, mut members) = (status.watch_alarms(), status.members());
+    let mut alarms = status.watch_alarms();
+    let mut members = status.members();
     let mut old = (alarms.borrow_and_update(), members.borrow_and_update());
     loop {
         let changed = tokio::select! {

@@ -16,7 +16,8 @@ impl Admission {
     pub async fn log_in(
         &self,
         creds: &PresentedCredentials,
-        (name, password): (&str, &str),
+        name: &str,
+        password: &str,
     ) -> Result<(String, Revision), Error> {
         let result = self.auth.authenticate(name, password).await;
         self.record_login(creds, name, result.as_ref().err()).await;
@@ -42,17 +43,16 @@ impl Admission {
             return None;
         }
         let Caller { client, user, .. } = Box::pin(self.identify(creds)).await;
-        Some(self.auditor.open_watch((client, user), method, range.clone()))
+        Some(self.auditor.open_watch(client, user, method, range.clone()))
     }
 
     /// Like [`Admission::note_read`], for a caller that may have sent the password of user `name`.
     pub async fn note_page(&self, creds: &PresentedCredentials, name: &str, range: KeyRange) {
-        match name.is_empty() || !self.auth.is_enabled().unwrap_or(true) {
-            true => self.note_read(creds, range).await,
-            false => {
-                let caller = Caller { user: name.to_owned(), ..creds.anonymous() };
-                self.record_read(creds, &caller, range);
-            }
+        if name.is_empty() || !self.auth.is_enabled().unwrap_or(true) {
+            self.note_read(creds, range).await
+        } else {
+            let caller = Caller { user: name.to_owned(), ..creds.anonymous() };
+            self.record_read(creds, &caller, range);
         }
     }
 
@@ -71,7 +71,8 @@ impl Admission {
     }
 
     fn log_read(&self, creds: &PresentedCredentials, by: &Caller, range: KeyRange) {
-        let (method, range) = (creds.method, Some(range));
+        let method = creds.method;
+        let range = Some(range);
         let event = AuditEvent { name: "read", method, range, ..AuditEvent::default() };
         self.auditor.record(&by.client, &by.user, event);
     }

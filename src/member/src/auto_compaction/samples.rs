@@ -57,7 +57,8 @@ impl Samples {
     /// Records the current `revision`. If a compaction is due, returns that of one period ago.
     pub(super) fn advance(&mut self, elapsed: Duration, revision: i64) -> Option<i64> {
         self.now = self.now.saturating_add(elapsed);
-        let (now, interval) = (self.now, self.interval());
+        let now = self.now;
+        let interval = self.interval();
         let is_older = |(time, _): &(Duration, i64), age| now.saturating_sub(*time) >= age;
         // A standby that copies another source may go back.
         self.revisions.retain(|(_, sampled)| *sampled <= revision);

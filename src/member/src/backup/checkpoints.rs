@@ -90,9 +90,11 @@ impl Uploader<'_> {
                 }
             }
         });
-        let (mut paths, mut bytes) = (Vec::new(), 0);
+        let mut paths = Vec::new();
+        let mut bytes = 0;
         while let Some(chunks) = rx.recv().await {
-            let (part, at) = (BackupPart { chunks: chunks? }, (dir, paths.len()));
+            let part = BackupPart { chunks: chunks? };
+            let at = (dir, paths.len());
             bytes += part.chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
             paths.push(self.with_retries(|| self.timeline.put_part(at, part.clone())).await?);
         }
@@ -105,7 +107,8 @@ impl Uploader<'_> {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let (kind, mut delay) = (UploadKind::Checkpoints, RETRY);
+        let kind = UploadKind::Checkpoints;
+        let mut delay = RETRY;
         let was_healthy = self.backup.progress.borrow().errors[kind as usize].is_empty();
         let mut outcome = attempt().await;
         for _ in 1..PART_ATTEMPTS {

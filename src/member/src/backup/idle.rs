@@ -16,7 +16,8 @@ impl Backup {
     /// Runs while this member leads.
     pub(super) async fn record_idle_time(&self) -> Infallible {
         let applied = || self.ctx.raft.applied().changed_index();
-        let (mut index, mut since) = (applied(), Instant::now());
+        let mut index = applied();
+        let mut since = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
             if applied() == index {

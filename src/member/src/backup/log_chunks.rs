@@ -87,7 +87,8 @@ impl Uploader<'_> {
         &self,
         mut cursor: Cursor,
     ) -> Result<Option<((BackupChunk, ObjectName, Mark), Cursor)>, Error> {
-        let (raft, after) = (&self.backup.ctx.raft, cursor.end);
+        let raft = &self.backup.ctx.raft;
+        let after = cursor.end;
         if cursor.chunks == CHUNKS_PER_DIR {
             return Ok(None);
         }
@@ -98,7 +99,8 @@ impl Uploader<'_> {
             cursor.applied = self.backup.marked_snapshot()?.1;
             cursor.due = Instant::now() + TICK;
         }
-        let (log, applied) = (raft.log(), cursor.applied);
+        let log = raft.log();
+        let applied = cursor.applied;
         let Batch { entries, mut end, is_clock_change } =
             off_thread(move || read_batch(&log, after, applied.index)).await?;
         cursor.chunks = match (is_clock_change, cursor.chunks) {
@@ -106,9 +108,10 @@ impl Uploader<'_> {
             (true, 0) => CHUNKS_PER_DIR,
             (true, _) => return Ok(None),
         };
-        let rev_mark = match end.index == applied.index {
-            true => Some(applied),
-            false => raft.applied().time_index().up_to(end.index).filter(|m| m.index > after.index),
+        let rev_mark = if end.index == applied.index {
+            Some(applied)
+        } else {
+            raft.applied().time_index().up_to(end.index).filter(|m| m.index > after.index)
         };
         end.revision = rev_mark.unwrap_or(after).revision;
         let chunk = BackupChunk {

@@ -20,7 +20,8 @@ const FREE_SPACE_DIVISOR: u64 = 4;
 impl Backup {
     /// Advances the log retention point until Raft stops.
     pub(super) async fn run_log_retention(&self) {
-        let (ctx, mut point) = (&self.ctx, LogId { term: 0, node: 0, index: 0 });
+        let ctx = &self.ctx;
+        let mut point = LogId { term: 0, node: 0, index: 0 };
         while !ctx.raft.is_stopped() {
             let free = ctx.dirs.last().and_then(|dir| free_bytes(dir).ok());
             let limit = RETAINED_BYTES_MAX.min(free.unwrap_or(u64::MAX) / FREE_SPACE_DIVISOR);

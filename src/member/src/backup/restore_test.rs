@@ -41,7 +41,8 @@ impl Uploader<'_> {
         let interval = self.backup.ctx.settings.backup_trial_interval;
         let mut failed_at: Option<Instant> = None;
         // The last test while its pruning is outstanding, and the pause after the next failure.
-        let (mut unpruned, mut delay) = (None, RETRY);
+        let mut unpruned = None;
+        let mut delay = RETRY;
         loop {
             self.check_access(&self.wait_for(|p| p.checkpoint).await).await;
             let (since_ms, period) = match self.backup.progress.borrow().last_test {
@@ -71,7 +72,8 @@ impl Uploader<'_> {
 
     /// Checks that the objects exist and that every potential leader can read the last checkpoint.
     async fn check_access(&self, checkpoint: &ObjectName) {
-        let (backup, mut unfit) = (self.backup, Vec::new());
+        let backup = self.backup;
+        let mut unfit = Vec::new();
         if backup.check_objects().await.is_err() {
             return;
         }
@@ -160,15 +162,13 @@ impl Uploader<'_> {
         };
         let actual = actual.await;
         off_thread(move || drop((storage, dir))).await;
-        match actual? == expected {
-            true => Ok(PassedTest {
-                state: ObjectName::at(&mark, self.term),
-                checkpoint: plan.checkpoint,
-            }),
-            false => Err(Error::NotFound(format!(
+        if actual? == expected {
+            Ok(PassedTest { state: ObjectName::at(&mark, self.term), checkpoint: plan.checkpoint })
+        } else {
+            Err(Error::NotFound(format!(
                 "restored state differs from the leader's data at revision {}",
                 mark.revision
-            ))),
+            )))
         }
     }
 
@@ -180,7 +180,8 @@ impl Uploader<'_> {
         // Remove leftovers from a killed process.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).map_err(|error| no_space(&error))?;
-        let (free, needed) = (free_bytes(&dir).unwrap_or(u64::MAX), bytes * 2 + HEADROOM_BYTES);
+        let free = free_bytes(&dir).unwrap_or(u64::MAX);
+        let needed = bytes * 2 + HEADROOM_BYTES;
         if free < needed {
             return Err(no_space(&format!("{needed} bytes are needed, and {free} are free")));
         }

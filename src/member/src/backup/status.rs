@@ -27,7 +27,8 @@ impl Backup {
         let raft = &self.ctx.raft;
         while !raft.is_stopped() {
             self.progress.send_if_modified(|progress| {
-                let (applied, pending) = (raft.applied().changed_index(), &mut progress.pending);
+                let applied = raft.applied().changed_index();
+                let pending = &mut progress.pending;
                 let is_full = pending.len() == PENDING_MAX;
                 match pending.back_mut() {
                     Some((last, _)) if is_full || *last == applied => *last = applied,
@@ -36,7 +37,8 @@ impl Backup {
                 pending.retain(|(index, _)| progress.uploaded.is_none_or(|m| m.index < *index));
                 false
             });
-            let (status, metrics) = (self.status().unwrap_or_default(), &METRICS.admin);
+            let status = self.status().unwrap_or_default();
+            let metrics = &METRICS.admin;
             metrics.backup_lag.set(Duration::from_millis(status.behind_ms).as_secs_f64());
             metrics.restore_test_time.set(status.trial.map_or(0, |mark| mark.unix_ms / 1000));
             metrics.restore_test_failed.set((!status.trial_trouble.is_empty()).into());

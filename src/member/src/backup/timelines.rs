@@ -30,12 +30,14 @@ impl Backup {
         store: &BackupStore,
     ) -> Result<(BackupTimeline, TimelineEnd), Error> {
         let ctx = &self.ctx;
-        let (mut members, self_id) = (ctx.members.clone(), ctx.identity.member);
+        let mut members = ctx.members.clone();
+        let self_id = ctx.identity.member;
         // If the member stops during the wait, the next call fails.
         drop(members.wait_for(|members| members.has_incarnation(self_id, ctx.incarnation)).await);
         self.catch_up().await?;
         let (mut identity, latest) = self.own_timelines(store).await?;
-        let (mut uptime_ms, earliest_ms) = (0, latest.as_ref().map_or(0, |t| t.start_ms + 1));
+        let mut uptime_ms = 0;
+        let earliest_ms = latest.as_ref().map_or(0, |t| t.start_ms + 1);
         if latest.is_none() {
             check_parent_key(store, identity.unwrap_or_default().parent).await?;
         }
@@ -100,7 +102,9 @@ impl Backup {
     async fn relation(&self, end: &TimelineEnd) -> Result<Relation, Error> {
         // A later leader may have uploaded entries that this member has not applied yet.
         self.catch_up().await?;
-        let (log, id, applied) = (self.ctx.raft.log(), end.mark.id(), self.marked_snapshot()?.1);
+        let log = self.ctx.raft.log();
+        let id = end.mark.id();
+        let applied = self.marked_snapshot()?.1;
         let read = move || (log.entries(id.index..id.index + 1, 0), log.continues_from(id));
         let (entries, continues) = off_thread(read).await;
         let differs = entries.unwrap_or_default().first().is_some_and(|local| {
@@ -119,8 +123,10 @@ impl Backup {
     /// Starts a new history, so that writes found only in the backup are not attributed to this
     /// cluster.
     async fn branch(&self, from: &BackupTimeline) -> Result<HistoryIdentity, Error> {
-        let (ctx, parent) = (&self.ctx, from.history.unwrap_or_default());
-        let (id, origin) = (rand::random(), Origin::DiskCopy.into());
+        let ctx = &self.ctx;
+        let parent = from.history.unwrap_or_default();
+        let id = rand::random();
+        let origin = Origin::DiskCopy.into();
         let history = HistoryIdentity { id, origin, parent: parent.id, ..Default::default() };
         let member = self.ctx.members().get(ctx.identity.member).map(|row| row.member.clone());
         let publish = MemberPublish {

@@ -60,6 +60,7 @@ pub(crate) fn retain_log(
         }
         Role::Witness => (witness::log_bytes_max(options), None),
     };
-    let (log_dir, settings) = (options.disk_paths.last().cloned(), options.settings);
+    let log_dir = options.disk_paths.last().cloned();
+    let settings = options.settings;
     LogRetention { raft, storage, log, log_dir, settings, bytes_max, quota }.run().boxed()
 }

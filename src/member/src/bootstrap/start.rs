@@ -160,7 +160,8 @@ impl RunningNode {
 
     /// Waits until this member has applied its own removal. Returns `None` if it stops first.
     async fn wait_for_removal(&self) -> Option<()> {
-        let (id, mut members) = (self.node.identity.member, self.members.clone());
+        let id = self.node.identity.member;
+        let mut members = self.members.clone();
         members.wait_for(|members| members.is_removed(id)).await.ok()?;
         self.raft
             .membership()

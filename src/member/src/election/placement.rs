@@ -102,16 +102,15 @@ impl Placement {
     pub(crate) async fn move_to_region(&self, region: &str) -> Option<RegionLeadReply> {
         let followers = self.0.raft.is_leader().then(|| self.0.raft.followers()).flatten()?;
         let stays = self.0.labels.region == region && !self.is_witness();
-        let outcome = match stays {
-            true => Outcome::Done,
-            false => {
-                let members = self.0.members.borrow().clone();
-                let views = self.member_views(&members, &followers);
-                match orrery_region_policy::best_in_region(&views, region) {
-                    None => Outcome::NoCandidate,
-                    Some(to) if self.transfer_to(to, region).await => Outcome::Done,
-                    Some(_) => Outcome::TransferFailed,
-                }
+        let outcome = if stays {
+            Outcome::Done
+        } else {
+            let members = self.0.members.borrow().clone();
+            let views = self.member_views(&members, &followers);
+            match orrery_region_policy::best_in_region(&views, region) {
+                None => Outcome::NoCandidate,
+                Some(to) if self.transfer_to(to, region).await => Outcome::Done,
+                Some(_) => Outcome::TransferFailed,
             }
         };
         Some(RegionLeadReply { outcome: outcome.into() })
@@ -207,7 +206,8 @@ impl Placement {
 
     /// Updates eligibility whenever the membership or region policy changes.
     async fn eligibility_loop(&self) {
-        let (mut members, mut policy) = (self.0.members.clone(), self.0.policy.clone());
+        let mut members = self.0.members.clone();
+        let mut policy = self.0.policy.clone();
         loop {
             self.update_eligibility();
             let changed = tokio::select! {
@@ -314,9 +314,10 @@ impl Placement {
                 id,
                 region: &members.labels(id).region,
                 can_lead: voters.contains(&id) && members.role(id) != Role::Witness,
-                health: match is_ready || id == self.0.raft.id() {
-                    true => Health::Healthy(Duration::ZERO),
-                    false => Health::Unhealthy(Duration::ZERO),
+                health: if is_ready || id == self.0.raft.id() {
+                    Health::Healthy(Duration::ZERO)
+                } else {
+                    Health::Unhealthy(Duration::ZERO)
                 },
             }
         });

@@ -141,7 +141,8 @@ impl ElectionTimeoutTuner {
         members: &watch::Receiver<Arc<Members>>,
         placement: &Placement,
     ) -> ElectionTimeoutTuner {
-        let (raft, members) = (raft.clone(), members.clone());
+        let raft = raft.clone();
+        let members = members.clone();
         Self { raft, policy, members, placement: placement.clone(), max_rtt_us: Arc::default() }
     }
 
@@ -211,7 +212,8 @@ impl ElectionTimeoutTuner {
     }
 
     async fn leader_loop(&self, proposer: &Proposer) {
-        let (mut ticker, mut delay) = (leader_ticker(&self.raft), TICK);
+        let mut ticker = leader_ticker(&self.raft);
+        let mut delay = TICK;
         while let Some(state) = ticker.when(self.raft.ticks().sleep(delay)).await {
             delay = if self.tick(state, proposer).await { Duration::ZERO } else { TICK };
         }
@@ -220,7 +222,8 @@ impl ElectionTimeoutTuner {
     /// Runs on every member: updates the metrics, and lengthens the timing if no leader can be
     /// elected.
     async fn member_loop(&self) {
-        let (mut leadership, mut leaderless) = (self.raft.leadership(), None);
+        let mut leadership = self.raft.leadership();
+        let mut leaderless = None;
         while !self.raft.is_stopped() {
             METRICS.timing.set(self.raft.timing().election, self.raft.links().max_voter_rtt());
             let leader = leadership.borrow_and_update().leader;

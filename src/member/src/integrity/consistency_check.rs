@@ -38,7 +38,8 @@ type Digests = BTreeMap<MemberId, Digest>;
 impl Integrity {
     /// Runs the periodic checks until Raft stops.
     pub(crate) async fn run_consistency_check(&self) {
-        let (raft, settings) = (&self.ctx.raft, self.ctx.settings);
+        let raft = &self.ctx.raft;
+        let settings = self.ctx.settings;
         if settings.digest_interval.is_zero() || self.ctx.labels.role() == Role::Witness {
             return;
         }
@@ -55,8 +56,8 @@ impl Integrity {
             }
         };
         let keys = async {
-            let (mut ticker, mut delay) =
-                (leader_ticker(raft), first_scrub_delay(settings.scrub_interval));
+            let mut ticker = leader_ticker(raft);
+            let mut delay = first_scrub_delay(settings.scrub_interval);
             while !delay.is_zero()
                 && let Some(()) = ticker.after(delay).await
             {
@@ -93,7 +94,8 @@ impl Integrity {
     /// # Errors
     /// Fails with the reason if the local data is suspect.
     pub(crate) async fn confirm_data(&self, at: &Mark) -> Result<bool, String> {
-        let (members, self_id) = (self.ctx.members(), self.ctx.raft.id());
+        let members = self.ctx.members();
+        let self_id = self.ctx.raft.id();
         let others: Vec<MemberId> =
             members.ids().filter(|id| *id != self_id && members.is_data_voter(*id)).collect();
         let is_confirmed = others.is_empty() || self.ctx.settings.digest_interval.is_zero() || {
@@ -137,7 +139,8 @@ impl Integrity {
         }
         let applied = timeout(CATCH_UP_TIMEOUT, ctx.raft.applied().wait(req.index)).await;
         applied.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
-        let (view, at) = (View::new(ctx.storage.snapshot())?, req.revision);
+        let view = View::new(ctx.storage.snapshot())?;
+        let at = req.revision;
         let _guard = view.snapshot().cancel_on_drop();
         Ok(off_thread(move || match req.after {
             Some(after) => view.digest_changes(after, at),
@@ -155,7 +158,8 @@ fn find_mismatches(members: &Members, digests: &Digests) -> Vec<(MemberId, Misma
         let others = digests.values().filter(|other| majority.is_none_or(|d| d == *other));
         let prefixes: BTreeSet<Bytes> =
             others.flat_map(|other| diff_prefixes(digest, other)).collect();
-        let (prefixes, is_outvoted) = (Vec::from_iter(prefixes), majority.is_some());
+        let prefixes = Vec::from_iter(prefixes);
+        let is_outvoted = majority.is_some();
         (!prefixes.is_empty()).then_some((*id, Mismatch { prefixes, revision: 0, is_outvoted }))
     });
     reports.collect()

@@ -91,9 +91,10 @@ impl HashChecker {
                 Ok(other) => {
                     let same_compact = other.compact_revision == compact_rev(&own);
                     differs |= same_compact;
-                    let message = match same_compact {
-                        true => "found different hash values from remote peer",
-                        false => "found different compact revision values from remote peer",
+                    let message = if same_compact {
+                        "found different hash values from remote peer"
+                    } else {
+                        "found different compact revision values from remote peer"
                     };
                     warn!(
                         "local-member-id" = %local,

@@ -65,14 +65,16 @@ impl Integrity {
 
     /// Scrubs all files periodically, and immediately after a read hits corruption.
     async fn scrub_loop(&self) {
-        let (ctx, interval) = (&self.ctx, self.ctx.settings.scrub_interval);
+        let ctx = &self.ctx;
+        let interval = self.ctx.settings.scrub_interval;
         let mut due = Instant::now() + first_scrub_delay(interval);
         while !interval.is_zero() && !ctx.raft.is_stopped() {
             ctx.raft.ticks().sleep(POLL_INTERVAL).await;
             if !orrery_storage::take_corruption_flag() && Instant::now() < due {
                 continue;
             }
-            let (log, storage) = (ctx.raft.log(), ctx.storage.clone());
+            let log = ctx.raft.log();
+            let storage = ctx.storage.clone();
             let snapshot = ctx.storage.snapshot();
             // Cancels the scan if this task is dropped.
             let guard = snapshot.cancel_on_drop();
@@ -95,14 +97,14 @@ impl Integrity {
             }
             return;
         }
-        let display = |prefix: &bytes::Bytes| match prefix.is_empty() {
-            true => "other keys".to_owned(),
-            false => orrery_values::key(prefix),
+        let display = |prefix: &bytes::Bytes| {
+            if prefix.is_empty() { "other keys".to_owned() } else { orrery_values::key(prefix) }
         };
         let prefixes = mismatch.prefixes.iter().map(display).collect::<Vec<_>>().join(", ");
-        let (others, revision) = match mismatch.is_outvoted {
-            true => ("that of the majority", mismatch.revision),
-            false => ("that of others, and no majority agrees,", mismatch.revision),
+        let (others, revision) = if mismatch.is_outvoted {
+            ("that of the majority", mismatch.revision)
+        } else {
+            ("that of others, and no majority agrees,", mismatch.revision)
         };
         let detail =
             format!("its data differs from {others} in {prefixes}, at revision {revision}");
@@ -170,7 +172,9 @@ impl Integrity {
         let mut corruption = self.corruption.subscribe();
         drop(corruption.wait_for(|c| c.as_ref().is_some_and(|c| c.is_certain)).await);
         // Try each successor only once, since all of them may be corrupt.
-        let (members, raft, mut last_error) = (ctx.members(), &ctx.raft, String::new());
+        let members = ctx.members();
+        let raft = &ctx.raft;
+        let mut last_error = String::new();
         let mut successors: Vec<MemberId> =
             members.ids().filter(|id| *id != raft.id() && members.is_data_voter(*id)).collect();
         while !raft.is_stopped() {

@@ -98,7 +98,8 @@ impl WaitingMember<'_> {
     pub async fn bootstrap_or_join(mut self, host: &mut dyn Host) -> Outcome {
         let mut rng = StdRng::seed_from_u64(self.seed);
         let JoinRequest { id, name, peer_urls, role, .. } = self.request.clone();
-        let (members, source) = (String::new(), DataSource::Unknown);
+        let members = String::new();
+        let source = DataSource::Unknown;
         let offer = Offer { name, peer_urls, role, id, nonce: rng.random(), members, source };
         let state = watch::Sender::new(PeerState::Empty { offer: offer.clone(), view: None });
         let listeners = std::mem::take(&mut self.listeners);
@@ -217,7 +218,8 @@ impl Poller<'_> {
     async fn round(&mut self) -> Result<Outcome, Duration> {
         let list = self.host.members().map_err(|reason| self.wait(reason, BLOCKED_INTERVAL))?;
         self.update_offer(Offer { members: rules::format_list(&list), ..self.offer.clone() });
-        let (peers, own) = (&self.peers, self.state.borrow().clone());
+        let peers = &self.peers;
+        let own = self.state.borrow().clone();
         let poll = async |(name, urls): &(String, Vec<PeerUrl>)| {
             let state = match urls.first().filter(|_| *name == peers.request.name) {
                 Some(url) => Ok((url.clone(), own.clone())),
@@ -265,7 +267,8 @@ impl Poller<'_> {
             let Some(url) = urls.peek() else { break };
             let reason = match send_join(network, tls, url, request).await {
                 Ok(reply) if reply.cluster_id != 0 => {
-                    let (cluster, member) = (ClusterId(reply.cluster_id), MemberId(request.id));
+                    let cluster = ClusterId(reply.cluster_id);
+                    let member = MemberId(request.id);
                     return Ok(Outcome::Start(Identity { cluster, member }, Vec::new()));
                 }
                 Ok(reply) if reply.is_removed => return Ok(Outcome::IdRemoved),

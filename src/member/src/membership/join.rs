@@ -101,7 +101,9 @@ impl JoinCoordinator {
 
     /// Repeats the join request as a learner until this member has its final role.
     pub(crate) async fn finish_join(&self) {
-        let (ctx, mut last, mut requested) = (&self.ctx, String::new(), false);
+        let ctx = &self.ctx;
+        let mut last = String::new();
+        let mut requested = false;
         let self_id = ctx.identity.member;
         while ctx.options.can_join && !ctx.raft.is_stopped() {
             if let Some(row) = ctx.members().get(self_id).filter(|row| row.incarnation.is_some()) {
@@ -132,7 +134,8 @@ impl JoinCoordinator {
     pub(crate) async fn remove_dead_learners(&self) {
         let mut ticker = leader_ticker::<()>(&self.ctx.raft);
         while ticker.after(LEARNER_CHECK_INTERVAL).await.is_some() {
-            let (state, members) = (self.state.lock().await, self.ctx.members());
+            let state = self.state.lock().await;
+            let members = self.ctx.members();
             if rules::dead_learner(&members, &self.health(&members, &state)).is_none() {
                 continue;
             }
@@ -159,7 +162,9 @@ impl JoinCoordinator {
     pub(crate) async fn join_step(&self, req: &JoinRequest) -> Result<JoinReply, Error> {
         let mut state = self.state.lock().await;
         let members = self.members_as_leader().await?;
-        let (id, name, ctx) = (MemberId(req.id), &req.name, &self.ctx);
+        let id = MemberId(req.id);
+        let name = &req.name;
+        let ctx = &self.ctx;
         let mut is_listed = members.get(id).is_some();
         let health = self.health(&members, &state);
         let waiting = match rules::next(req, &members, &health) {
@@ -177,7 +182,8 @@ impl JoinCoordinator {
                 format!("{name} is being removed")
             }
             Step::Add => {
-                let (name, peer_ur_ls) = (name.clone(), req.peer_urls.clone());
+                let name = name.clone();
+                let peer_ur_ls = req.peer_urls.clone();
                 info!(member = %id, name, "adding joining member as a learner");
                 let member =
                     Member { id: id.0, name, peer_ur_ls, is_learner: true, ..Member::default() };
@@ -210,7 +216,8 @@ impl JoinCoordinator {
     /// does so immediately.
     pub(crate) async fn approve_leave(&self, member: MemberId) -> Result<(), Error> {
         let mut state = self.state.lock().await;
-        let (members, raft) = (self.members_as_leader().await?, &self.ctx.raft);
+        let members = self.members_as_leader().await?;
+        let raft = &self.ctx.raft;
         let reject = |reason: &str| Err(Error::Refused(reason.to_owned()));
         if self.integrity.is_corrupt() {
             return reject("the leader's data is corrupt");
@@ -219,7 +226,8 @@ impl JoinCoordinator {
             .map_err(Error::Refused)?;
         // Wait one election timeout per term, so that a member approved by the previous leader has
         // left.
-        let (term, election) = (raft.leadership().borrow().term, raft.timing().election);
+        let term = raft.leadership().borrow().term;
+        let election = raft.timing().election;
         state.first_request.take_if(|(_, t)| *t != term);
         let (since, _) = *state.first_request.get_or_insert((Instant::now(), term));
         let is_leaving = |(at, id): (Instant, MemberId)| {
@@ -245,14 +253,16 @@ impl JoinCoordinator {
         let ctx = &self.ctx;
         let view = tokio::time::timeout(RPC_TIMEOUT * 2, ctx.reader.view(Freshness::Linearizable));
         let members = view.await.map_err(|_| Error::Timeout)??.members()?;
-        match ctx.raft.is_leader() && ctx.labels.role() != Role::Witness {
-            true => Ok(members),
-            false => Err(Error::NotLeader),
+        if ctx.raft.is_leader() && ctx.labels.role() != Role::Witness {
+            Ok(members)
+        } else {
+            Err(Error::NotLeader)
         }
     }
 
     fn health(&self, members: &Members, state: &JoinState) -> ClusterHealth {
-        let (raft, settings) = (&self.ctx.raft, self.ctx.settings);
+        let raft = &self.ctx.raft;
+        let settings = self.ctx.settings;
         let down = members.ids().filter(|id| !self.ctx.is_connected(*id));
         let is_recent = |(at, _): &(Instant, _)| at.elapsed() < settings.join_replace_interval;
         ClusterHealth {

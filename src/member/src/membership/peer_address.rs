@@ -165,7 +165,8 @@ impl AddressAnnouncer {
             let replies = due.iter().map(|(id, _)| self.announce(*id));
             let replies = join_all(replies).await;
             for ((id, connection), reply) in due.into_iter().zip(&replies) {
-                let (sent_at, acked) = (Instant::now(), reply.is_ok());
+                let sent_at = Instant::now();
+                let acked = reply.is_ok();
                 attempts.insert(id, Attempt { connection, sent_at, acked });
             }
             let replies: Vec<AnnounceReply> = replies.into_iter().flatten().flatten().collect();
@@ -174,9 +175,10 @@ impl AddressAnnouncer {
                 return;
             }
             let reached = self.reached_urls(&replies);
-            let result = match has_moved && !reached.is_empty() {
-                true => self.update_urls(&listed, &reached).await,
-                false => self.finish_swap().await,
+            let result = if has_moved && !reached.is_empty() {
+                self.update_urls(&listed, &reached).await
+            } else {
+                self.finish_swap().await
             };
             if let Err(error) = result
                 && last_error.as_ref() != Some(&error)

@@ -137,15 +137,16 @@ pub(crate) async fn sync_addresses(
 ) {
     loop {
         {
-            let (members, participants) =
-                (members.borrow_and_update(), participants.borrow_and_update());
+            let members = members.borrow_and_update();
+            let participants = participants.borrow_and_update();
             for row in &members.rows {
                 set_addresses(&peers, &row.member);
             }
             for row in &members.removed {
-                match participants.contains(&MemberId(row.member.id)) {
-                    true => set_addresses(&peers, &row.member),
-                    false => peers.remove(MemberId(row.member.id)),
+                if participants.contains(&MemberId(row.member.id)) {
+                    set_addresses(&peers, &row.member)
+                } else {
+                    peers.remove(MemberId(row.member.id))
                 }
             }
         }

@@ -80,7 +80,8 @@ pub(crate) async fn run(raft: Raft, members: watch::Receiver<Arc<Members>>) {
             .copied()
             .filter(connected)
             .collect();
-        let (joint, election) = (raft.membership().is_joint(), raft.timing().election);
+        let joint = raft.membership().is_joint();
+        let election = raft.timing().election;
         let current = RaftMembers { voters: raft.membership().voters(), learners, ready, joint };
         let step = next_step(&members.borrow(), &current);
         let result = match step {

@@ -26,15 +26,17 @@ pub(super) fn connect(
              {name}. Forward requests for other keys to it."
         ),
     });
-    steps.push(match read_only {
-        true => "Serve reads and watches, and reject writes.".to_owned(),
-        false => format!("Serve reads and watches, and forward writes to {name}."),
+    steps.push(if read_only {
+        "Serve reads and watches, and reject writes.".to_owned()
+    } else {
+        format!("Serve reads and watches, and forward writes to {name}.")
     });
     steps
 }
 
 pub(super) fn cutover(report: &ClusterReport, urls: &[String]) -> Vec<String> {
-    let (name, urls) = (&report.name, urls.join(", "));
+    let name = &report.name;
+    let urls = urls.join(", ");
     vec![
         format!("Pause writes at {urls}."),
         format!("Sync the last revision of {name}, {} or later, and its leases.", report.revision),
@@ -49,23 +51,23 @@ pub(super) fn cutover(report: &ClusterReport, urls: &[String]) -> Vec<String> {
 }
 
 pub(super) fn rollback(report: &ClusterReport) -> Vec<String> {
-    let (name, revision) = (&report.name, report.standby.as_ref().map_or(0, |s| s.revision));
+    let name = &report.name;
+    let revision = report.standby.as_ref().map_or(0, |s| s.revision);
     vec![
         "Pause writes.".to_owned(),
         format!("Sync the last revision, {revision} or later, and the leases to {name}."),
-        match report.standby.as_ref().is_some_and(|standby| standby.read_only) {
-            true => format!("Follow {name} as its read-only standby, and reject writes."),
-            false => format!(
-                "Forward writes to {}, and follow as its standby.",
-                report.endpoints.join(", ")
-            ),
+        if report.standby.as_ref().is_some_and(|standby| standby.read_only) {
+            format!("Follow {name} as its read-only standby, and reject writes.")
+        } else {
+            format!("Forward writes to {}, and follow as its standby.", report.endpoints.join(", "))
         },
     ]
 }
 
 /// Returns the steps for rolling back a prefix while the source is `lag` revisions behind.
 pub(super) fn rollback_prefix(report: &ClusterReport, lag: i64) -> Vec<String> {
-    let (name, prefix) = (&report.name, prefix(report));
+    let name = &report.name;
+    let prefix = prefix(report);
     let mut steps = rollback(report);
     steps[0] = format!("Pause writes under {prefix}.");
     steps[1] = format!("Write each key that has changed since the cutover to {name}.");
@@ -80,7 +82,8 @@ fn prefix(report: &ClusterReport) -> &str {
 }
 
 pub(super) fn switched(name: &str, to: Stage, switched: &CutoverResult) -> String {
-    let (revision, waited) = (switched.revision, switched.waited.as_millis());
+    let revision = switched.revision;
+    let waited = switched.waited.as_millis();
     let primary = if to == Stage::Moved { "This cluster" } else { name };
     format!("{primary} accepts writes after revision {revision}. Writes paused for {waited} ms.")
 }
@@ -111,15 +114,16 @@ pub(crate) fn diverged(standby: &Standby, loss: Option<String>) -> String {
     let Standby { name, divergence, .. } = standby;
     let first =
         loss.map_or(String::new(), |loss| format!("{loss}; save what must be kept, and then "));
-    match standby.stage().is_following() {
-        true => format!(
+    if standby.stage().is_following() {
+        format!(
             "{name} is no longer followed, and the copy is kept as it was: {divergence}; `delete \
              --force` makes the copy an independent cluster, and only an empty Orrery can follow \
              {name} in its current state"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "{name} is out of sync ({divergence}); {first}restore its members from a snapshot of \
              this cluster to resume syncing"
-        ),
+        )
     }
 }

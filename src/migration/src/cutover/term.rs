@@ -18,7 +18,8 @@ impl Cutover<'_> {
     /// Fails if the local term is still lower.
     pub(crate) async fn reach_term(self, header: &ResponseHeader) -> Result<(), MigrationError> {
         if self.check_term(header).is_err() {
-            let (raft, term) = (self.task.deps.raft.clone(), header.raft_term);
+            let raft = self.task.deps.raft.clone();
+            let term = header.raft_term;
             info!(
                 name = self.task.standby.name,
                 term, "holding an election to reach the source's term"
@@ -41,7 +42,8 @@ impl Cutover<'_> {
     /// Returns a warning if a client moving back to the source would see the term decrease. etcd's
     /// API cannot raise the term.
     pub(crate) fn term_warning(self, header: &ResponseHeader) -> Option<String> {
-        let (name, remote) = (&self.task.standby.name, header.raft_term);
+        let name = &self.task.standby.name;
+        let remote = header.raft_term;
         let local = self.comparable_term(header).filter(|local| *local > remote)?;
         Some(format!(
             "{name} has the same cluster id and a lower term, {remote} against {local}. Restart \

@@ -112,9 +112,11 @@ pub(crate) async fn count_keys(
     link: &Link,
 ) -> Result<BTreeMap<Bytes, i64>, orrery_source_client::Error> {
     let all = orrery_source_client::watch_all(0);
-    let (key, range_end) = (all.key, all.range_end);
+    let key = all.key;
+    let range_end = all.range_end;
     let mut next = RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
-    let (mut counts, mut last) = (BTreeMap::<Bytes, i64>::new(), None);
+    let mut counts = BTreeMap::<Bytes, i64>::new();
+    let mut last = None;
     for reads in 1.. {
         let resp = link.call(next.clone()).await?;
         if let Some(prefix) = last.take() {

@@ -54,8 +54,8 @@ impl RenewalTracker {
             return false;
         }
         // The source rounds down.
-        let (earliest, latest) =
-            (after(sent, resp.ttl), after(Instant::now(), resp.ttl.saturating_add(1)));
+        let earliest = after(sent, resp.ttl);
+        let latest = after(Instant::now(), resp.ttl.saturating_add(1));
         let deadline = self.deadlines.entry(resp.id).or_insert(latest);
         let is_renewed = earliest > *deadline + MARGIN;
         *deadline = if is_renewed { latest } else { latest.min(*deadline) };
@@ -65,7 +65,8 @@ impl RenewalTracker {
 
     /// Records that all leases have just been sampled.
     pub(crate) fn record_sample(&mut self) {
-        let (now, continued) = (Instant::now(), self.sampled.filter(|s| s.1.elapsed() <= GAP));
+        let now = Instant::now();
+        let continued = self.sampled.filter(|s| s.1.elapsed() <= GAP);
         self.sampled = Some((continued.map_or(now, |(first, _)| first), now));
     }
 
@@ -145,7 +146,8 @@ impl ConflictMonitor<'_> {
         self,
         ids: Vec<i64>,
     ) -> Result<Option<String>, MigrationError> {
-        let (view, mut keys) = (self.task.deps.reader.view(Freshness::Any).await?, Vec::new());
+        let view = self.task.deps.reader.view(Freshness::Any).await?;
+        let mut keys = Vec::new();
         for id in ids.into_iter().filter_map(LeaseId::from_wire) {
             if keys.len() <= LISTED_KEYS_MAX {
                 keys.extend(view.lease_keys(id)?.into_iter().next());

@@ -91,9 +91,10 @@ impl ConflictMonitor<'_> {
         let rows = members.rows.iter().filter(|row| row.incarnation.is_some());
         let rows: Vec<_> = rows.filter(|row| serves(MemberId(row.member.id))).collect();
         let call = |id| async move {
-            match id == self.task.deps.identity.member {
-                true => timeout(limit, self.task.deps.router.drain(req)).await.ok().flatten(),
-                false => request::call(self.task.deps.raft.peers(), id, req, limit).await.ok(),
+            if id == self.task.deps.identity.member {
+                timeout(limit, self.task.deps.router.drain(req)).await.ok().flatten()
+            } else {
+                request::call(self.task.deps.raft.peers(), id, req, limit).await.ok()
             }
         };
         let calls: Vec<_> = rows.iter().map(|row| call(MemberId(row.member.id))).collect();
@@ -165,7 +166,8 @@ impl DirectWrites {
         forwarded: &HashSet<i64>,
         leases: &HashSet<i64>,
     ) -> Result<DirectWrites, mvcc::Error> {
-        let (mut writes, all) = (DirectWrites::default(), [KeyRange::From(Bytes::new())]);
+        let mut writes = DirectWrites::default();
+        let all = [KeyRange::From(Bytes::new())];
         let compact = view.keys().compact_rev().map_or(0, Revision::get);
         let mut from = Revision::from_wire(after.max(compact) + 1).expect("revision > 0");
         while from.get() <= last.min(view.keys().revision().get()) {

@@ -95,10 +95,12 @@ impl ConflictMonitor<'_> {
         let leases: HashSet<i64> = link.leases().await?.into_iter().chain([0]).collect();
         let watch =
             WatchCreateRequest { prev_kv: true, ..orrery_source_client::watch_all(common + 1) };
-        let (mut events, mut keys, mut is_done) =
-            (link.watch(watch).await?, BTreeSet::new(), common >= last);
+        let mut events = link.watch(watch).await?;
+        let mut keys = BTreeSet::new();
+        let mut is_done = common >= last;
         while !is_done && keys.len() <= LISTED_KEYS_MAX {
-            let (response, mut changes) = (events.expect_next().await?, Vec::new());
+            let response = events.expect_next().await?;
+            let mut changes = Vec::new();
             if response.compact_revision != 0 {
                 return Err(MigrationError::Inconclusive);
             }

@@ -49,15 +49,18 @@ pub(crate) fn blockers(report: &ClusterReport, local: &LocalState) -> Vec<String
         ));
     }
     out.extend(local.conflict.as_ref().map(ToString::to_string));
-    let (file, data) = (report.db_size.unsigned_abs(), report.db_size_in_use.unsigned_abs());
+    let file = report.db_size.unsigned_abs();
+    let data = report.db_size_in_use.unsigned_abs();
     if let Some(quota) = local.quota_bytes.filter(|quota| *quota < data) {
-        let (data, quota) = (HumanBytes(data), HumanBytes(quota));
+        let data = HumanBytes(data);
+        let quota = HumanBytes(quota);
         out.push(format!("{name} holds {data}, and --quota-backend-bytes here allows {quota}"));
     }
     // Space for the snapshot file, its parts in the log, and the store.
     let needed = file.saturating_add(data.saturating_mul(2));
     if let Some(free) = local.free_bytes.filter(|free| *free < needed) {
-        let (needed, free) = (HumanBytes(needed), HumanBytes(free));
+        let needed = HumanBytes(needed);
+        let free = HumanBytes(free);
         out.push(format!("copying {name} needs {needed} of disk, and the leader has {free}"));
     }
     out

@@ -47,7 +47,9 @@ impl ConflictMonitor<'_> {
         view: &View,
         standby: &Standby,
     ) -> Result<(), MigrationError> {
-        let (name, keys, follows) = (&standby.name, view.keys(), standby.stage().is_following());
+        let name = &standby.name;
+        let keys = view.keys();
+        let follows = standby.stage().is_following();
         if !standby.divergence.is_empty() {
             let progress = self.task.progress.borrow();
             let loss = progress
@@ -88,7 +90,8 @@ impl MigrationSupervisor {
         prefix: &str,
     ) -> Result<ClusterReport, MigrationError> {
         let view = self.deps.reader.view(Freshness::Any).await?;
-        let (standby, mut local) = (view.standby()?, LocalState::default());
+        let standby = view.standby()?;
+        let mut local = LocalState::default();
         report.standby = self.standby_report(&report);
         if report.standby.is_some() {
             local.copies =
@@ -123,7 +126,8 @@ impl MigrationSupervisor {
         if standby.name != report.name {
             return None;
         }
-        let (head, stage) = (self.deps.hub.head().get(), standby.stage());
+        let head = self.deps.hub.head().get();
+        let stage = standby.stage();
         let mut out = StandbyReport {
             stage: standby.stage,
             read_only: standby.read_only,

@@ -29,7 +29,8 @@ const CONCURRENCY: usize = 256;
 impl PrefixSync<'_> {
     pub(super) async fn conflict_loop(self, link: &Link) -> Result<Infallible, MigrationError> {
         loop {
-            let (start, puts) = (Instant::now(), self.direct_puts(link, 0).await?);
+            let start = Instant::now();
+            let puts = self.direct_puts(link, 0).await?;
             self.task.progress.send_modify(|p| (p.late.writes, p.late.is_checked) = (puts, true));
             pace(start, INTERVAL).await;
         }
@@ -41,7 +42,8 @@ impl PrefixSync<'_> {
         self,
         link: &Link,
     ) -> Result<Option<String>, MigrationError> {
-        let (name, header) = (&self.task.standby.name, link.head().await?);
+        let name = &self.task.standby.name;
+        let header = link.head().await?;
         if !self.is_same_history(link).await? {
             return Err(MigrationError::Conflict(format!(
                 "{name} has been restored or replaced since the cutover, and may hold other keys \
@@ -78,7 +80,8 @@ impl PrefixSync<'_> {
         link: &Link,
         revision: i64,
     ) -> Result<Option<String>, MigrationError> {
-        let (moved_at, mut keys) = (self.task.standby.moved_at, Vec::new());
+        let moved_at = self.task.standby.moved_at;
+        let mut keys = Vec::new();
         let mut page = RangeRequest {
             revision,
             min_mod_revision: moved_at + 1,
@@ -104,8 +107,8 @@ impl PrefixSync<'_> {
         link: &Link,
         keys: Vec<Bytes>,
     ) -> Result<Vec<Bytes>, MigrationError> {
-        let (view, moved_at) =
-            (self.task.state(Freshness::Any).await?.0, self.task.standby.moved_at);
+        let view = self.task.state(Freshness::Any).await?.0;
+        let moved_at = self.task.standby.moved_at;
         let kept = move |key: Bytes| {
             let live = mvcc::live(view.keys().snapshot(), &key, view.keys().revision());
             live.map(|kv| {

@@ -159,7 +159,8 @@ impl PrefixSync<'_> {
 }
 
 fn txns(view: &View, keys: Vec<Bytes>) -> Result<Vec<Vec<RequestOp>>, mvcc::Error> {
-    let (mut txns, mut bytes) = (Vec::<Vec<RequestOp>>::new(), 0);
+    let mut txns = Vec::<Vec<RequestOp>>::new();
+    let mut bytes = 0;
     for key in keys {
         let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let operation = match view.keys().range(&read)?.kvs.pop() {

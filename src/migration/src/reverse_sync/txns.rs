@@ -65,8 +65,11 @@ pub(super) fn next_round(view: &View, done: i64, pacer: Pacer) -> Result<Round, 
     let from = Revision::from_wire(done + 1).expect("the source has a revision");
     let all = KeyRange::From(Bytes::new());
     let (changes, _) = view.keys().history(&[all], from, ROUND_BYTES)?;
-    let (mut links, mut leases, mut created) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-    let (mut guard, mut deleted) = (None, BTreeSet::new());
+    let mut links = Vec::new();
+    let mut leases = BTreeSet::new();
+    let mut created = BTreeSet::new();
+    let mut guard = None;
+    let mut deleted = BTreeSet::new();
     for Change { revision, events } in changes.into_iter().take(pacer.round) {
         let kvs: Vec<KeyValue> = events.into_iter().filter_map(|event| event.kv).collect();
         let Some(first) = kvs.first() else { break };
@@ -117,7 +120,8 @@ fn chains(links: &[TxnRequest], done: i64, max: usize) -> Vec<Chain> {
 
 /// Returns how many leading links fit in one request; at least 1.
 fn fitting<'a>(links: impl Iterator<Item = &'a TxnRequest>) -> usize {
-    let (mut bytes, mut ops) = (0, 0);
+    let mut bytes = 0;
+    let mut ops = 0;
     let fits = |link: &&TxnRequest| {
         (bytes, ops) = (bytes + link.encoded_len(), ops + op_count(link));
         bytes <= CHAIN_BYTES && ops <= OPERATIONS_MAX
@@ -178,7 +182,9 @@ pub(super) fn operations(
     // Stack of candidate runs of adjacent deletes, with the next one on top.
     let mut runs: Vec<&[KeyValue]> = kvs.chunk_by(is_run).rev().collect();
     while let Some(run) = runs.pop() {
-        let (key, value, lease) = (run[0].key.clone(), run[0].value.clone(), run[0].lease);
+        let key = run[0].key.clone();
+        let value = run[0].value.clone();
+        let lease = run[0].lease;
         let range_end: Bytes = match run {
             [one] if is_put(one) => {
                 let put = PutRequest { key, value, lease, ..PutRequest::default() };
@@ -203,7 +209,8 @@ pub(super) fn operations(
 }
 
 fn count(view: &View, key: &Bytes, range_end: &Bytes, revision: i64) -> Result<usize, mvcc::Error> {
-    let (key, range_end) = (key.clone(), range_end.clone());
+    let key = key.clone();
+    let range_end = range_end.clone();
     let range = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
     Ok(usize::try_from(view.keys().range(&range)?.count).unwrap_or(usize::MAX))
 }

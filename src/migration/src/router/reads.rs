@@ -51,7 +51,8 @@ impl MigrationRouter {
         if !standby.stage().is_following() {
             return Ok(read);
         }
-        let (arrived, revision) = (Instant::now(), read.view.keys().revision().get());
+        let arrived = Instant::now();
+        let revision = read.view.keys().revision().get();
         let cached = lock(&self.0.source_rev).filter(|(_, cached)| *cached <= revision);
         let staleness = cached.map(|(sent, _)| arrived.saturating_duration_since(sent));
         let is_fresh = match freshness {
@@ -92,7 +93,8 @@ impl MigrationRouter {
 
     /// Fetches the source's revision, retrying until the request deadline.
     async fn source_revision(&self) -> Result<i64, Error> {
-        let (deadline, mut last_err) = (self.deadline(), Error::Timeout);
+        let deadline = self.deadline();
+        let mut last_err = Error::Timeout;
         loop {
             let sent = Instant::now();
             let head = async { Ok(self.source_link().await?.head().await?) };

@@ -95,7 +95,9 @@ impl MigrationRouter {
             Operation::LeaseGrant(_) => return Ok(None),
             Operation::LeaseRevoke(revoke) => {
                 // Not cancellable: the lease must be revoked on both sides or on neither.
-                let (this, caller, revoke) = (self.clone(), caller.clone(), *revoke);
+                let this = self.clone();
+                let caller = caller.clone();
+                let revoke = *revoke;
                 let both = async move { this.revoke(&caller, revoke).await };
                 return orrery_requests::uncancelled(both).await;
             }
@@ -115,7 +117,8 @@ impl MigrationRouter {
         let view = self.deps().reader.view(Freshness::Any).await?;
         self.deps().auth.check_command(caller, &view, operation)?;
         drop(view);
-        let (deadline, mut has_granted) = (self.deadline(), false);
+        let deadline = self.deadline();
+        let mut has_granted = false;
         loop {
             let link = self.link(deadline).await?;
             match writes::send(&link, operation.clone()).await {

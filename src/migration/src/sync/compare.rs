@@ -84,9 +84,10 @@ impl Comparer<'_> {
         };
         let (revision, verdict) = if self.task.has_prefix() {
             let revision = if rev == 0 { latest } else { rev };
-            match reaches(revision).await {
-                true => (revision, self.task.prefix_sync().compare_keys(link, revision).await?),
-                false => return Ok(Verdict::Unknown),
+            if reaches(revision).await {
+                (revision, self.task.prefix_sync().compare_keys(link, revision).await?)
+            } else {
+                return Ok(Verdict::Unknown);
             }
         } else {
             let hash = link.call_timeout(HashKvRequest { revision: rev }, HASH_TIMEOUT).await;
@@ -95,9 +96,10 @@ impl Comparer<'_> {
                 remote => remote?,
             };
             let hashed = if rev == 0 { remote.header.unwrap_or_default().revision } else { rev };
-            match reaches(hashed).await {
-                true => (hashed, self.compare_hash(&remote, hashed).await?),
-                false => return Ok(Verdict::Unknown),
+            if reaches(hashed).await {
+                (hashed, self.compare_hash(&remote, hashed).await?)
+            } else {
+                return Ok(Verdict::Unknown);
             }
         };
         if verdict == Verdict::Same {
@@ -153,7 +155,8 @@ pub(crate) fn first_changes(
 ) -> Result<Vec<KeyValue>, mvcc::Error> {
     const READ_BYTES: usize = 256 << 10;
     let after = after.max(view.compact_rev().map_or(0, Revision::get)).max(1);
-    let (mut next, mut kvs) = (Revision::from_wire(after + 1).expect("revision > 0"), Vec::new());
+    let mut next = Revision::from_wire(after + 1).expect("revision > 0");
+    let mut kvs = Vec::new();
     while next.get() <= last.min(view.revision().get()) {
         let changes;
         (changes, next) = view.history(&[KeyRange::From(Bytes::new())], next, READ_BYTES)?;

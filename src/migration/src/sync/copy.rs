@@ -38,7 +38,8 @@ impl Copier<'_> {
         let snapshot = Arc::new(self.download(link).await?);
         self.task.verifier().verify_snapshot(link, &snapshot).await?;
         let (view, standby) = self.task.state(Freshness::Linearizable).await?;
-        let (head, prev) = (view.keys().revision(), standby.copy.unwrap_or_default());
+        let head = view.keys().revision();
+        let prev = standby.copy.unwrap_or_default();
         if snapshot.compact_rev < prev.floor {
             return Err(MigrationError::OldSnapshot);
         }
@@ -74,7 +75,8 @@ impl Copier<'_> {
 
     /// Proposes all parts and returns their count.
     async fn propose_parts(&self, mut parts: mpsc::Receiver<CopyPart>) -> Result<u64> {
-        let (mut count, mut batch) = (0, Vec::new());
+        let mut count = 0;
+        let mut batch = Vec::new();
         while parts.recv_many(&mut batch, BATCH_PARTS).await > 0 {
             let bytes: usize = batch.iter().map(Message::encoded_len).sum();
             count += batch.len() as u64;

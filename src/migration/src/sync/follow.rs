@@ -68,7 +68,8 @@ impl Follower<'_> {
     pub(crate) async fn follow(&self) -> Result<Infallible> {
         let (view, standby) = self.task.state(Freshness::Linearizable).await?;
         let link = self.task.source.link_preferring(standby.cluster_id).await?;
-        let (local_rev, header) = (view.keys().revision().get(), link.head().await?);
+        let local_rev = view.keys().revision().get();
+        let header = link.head().await?;
         drop(view);
         if header.revision < local_rev {
             let source_rev = header.revision;
@@ -152,7 +153,8 @@ impl Follower<'_> {
             return Ok(());
         }
         let (view, _) = self.task.state(Freshness::Any).await?;
-        let (mut ttls, mut unknown) = (HashMap::new(), Vec::new());
+        let mut ttls = HashMap::new();
+        let mut unknown = Vec::new();
         for id in ids {
             match view.lease(id)? {
                 Some(lease) => drop(ttls.insert(id.get(), lease.ttl_secs)),
@@ -178,7 +180,8 @@ impl Follower<'_> {
     async fn poll_loop(&self, link: &Link) -> Result<Infallible> {
         loop {
             link.check_usable()?;
-            let (at, header) = (Instant::now(), link.head().await?);
+            let at = Instant::now();
+            let header = link.head().await?;
             let revision = header.revision;
             self.record_poll(at, revision);
             self.task.cutover().reach_term(&header).await?;

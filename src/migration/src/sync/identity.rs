@@ -67,11 +67,12 @@ impl Verifier<'_> {
         let is_suspect = self.is_suspect(header, standby, local_rev)?;
         if standby.stage() != Stage::Copying && !skips_verification() {
             let has_new_log = self.task.recorder().has_new_log(link).await? == Some(true);
-            let verdict = match self.task.has_prefix()
+            let verdict = if self.task.has_prefix()
                 && self.task.prefix_sync().is_rolling_back_at(link, local_rev).await?
             {
-                true => Verdict::Same,
-                false => self.compare_at(link, local_rev, is_suspect || has_new_log).await?,
+                Verdict::Same
+            } else {
+                self.compare_at(link, local_rev, is_suspect || has_new_log).await?
             };
             match verdict {
                 Verdict::Unknown if is_suspect => return Err(diverged("it is another cluster")),
@@ -125,8 +126,9 @@ impl Verifier<'_> {
         if standby.stage() == Stage::Copying || skips_verification() {
             return Ok(());
         }
-        let (local_rev, compact, file) =
-            (view.keys().revision().get(), file.compact_rev, file.clone());
+        let local_rev = view.keys().revision().get();
+        let compact = file.compact_rev;
+        let file = file.clone();
         let shared_after = if self.task.has_prefix() { standby.moved_at } else { 0 };
         let overlap = off_thread(move || file.overlap(view.keys(), shared_after)).await?;
         match (overlap, self.task.recorder().has_new_log(link).await?) {

@@ -206,7 +206,8 @@ impl LeaseSync<'_> {
     }
 
     pub(crate) async fn mirror_leases(self, put: Vec<MirroredLease>, gone: Vec<i64>) -> Result<()> {
-        let (mut put, mut gone) = (put.chunks(BATCH_LEASES), gone.chunks(BATCH_LEASES));
+        let mut put = put.chunks(BATCH_LEASES);
+        let mut gone = gone.chunks(BATCH_LEASES);
         loop {
             let put = put.next().unwrap_or_default().to_vec();
             let gone = gone.next().unwrap_or_default().to_vec();
@@ -234,7 +235,8 @@ impl LeaseSync<'_> {
     /// after the last.
     async fn hold_once(self, due: &mut HashMap<i64, Instant>) -> Result<()> {
         let link = self.task.verifier().verified_link().await?;
-        let (now, remote) = (Instant::now(), link.leases().await?);
+        let now = Instant::now();
+        let remote = link.leases().await?;
         *due = remote.iter().map(|id| (*id, due.get(id).copied().unwrap_or(now))).collect();
         let ids: Vec<i64> = remote.iter().copied().filter(|id| due[id] <= now).collect();
         let batch = stream::iter(ids.clone()).take_until(sleep(QUERY_TIME_MAX / 2)).boxed();

@@ -65,7 +65,8 @@ impl LimitCheck<'_> {
             let scan = off_thread(move || {
                 let all =
                     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-                let (mut pages, mut limits) = (view.keys().pages(&all)?, ObservedLimits::default());
+                let mut pages = view.keys().pages(&all)?;
+                let mut limits = ObservedLimits::default();
                 while !pages.is_done() {
                     let page = view.keys().next_page(&mut pages)?;
                     page.iter().for_each(|kv| limits.add(kv, bytes_max));
@@ -107,8 +108,8 @@ impl LimitCheck<'_> {
 
     /// Returns a message listing the keys whose current values are too large, if any.
     pub(crate) fn large_values(self, view: &mvcc::View) -> Result<Option<String>, mvcc::Error> {
-        let (suspects, mut keys) =
-            (self.task.progress.borrow().follow.limits.large.clone(), Vec::new());
+        let suspects = self.task.progress.borrow().follow.limits.large.clone();
+        let mut keys = Vec::new();
         let bytes_max = self.task.deps.settings.max_request_bytes;
         for key in suspects.into_iter().take(LISTED_KEYS_MAX + 1) {
             let current = view.prev_kv(&key, view.revision().next())?;
@@ -123,13 +124,14 @@ impl LimitCheck<'_> {
     /// Returns a warning if a limit may be exceeded. It is not an error, since nested transactions
     /// allow more puts.
     pub(crate) fn limits_warning(self) -> Option<String> {
-        let (ObservedLimits { is_scanned, puts, .. }, max) =
-            (&self.task.progress.borrow().follow.limits, self.task.deps.settings.max_txn_ops);
-        match is_scanned {
-            false => Some("value sizes have not been checked yet".to_owned()),
-            true => (*puts > max).then(|| {
+        let ObservedLimits { is_scanned, puts, .. } = &self.task.progress.borrow().follow.limits;
+        let max = self.task.deps.settings.max_txn_ops;
+        if is_scanned {
+            (*puts > max).then(|| {
                 format!("a transaction at the source has had {puts} puts, and --max-txn-ops here is {max}")
-            }),
+            })
+        } else {
+            Some("value sizes have not been checked yet".to_owned())
         }
     }
 }

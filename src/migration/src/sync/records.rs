@@ -47,7 +47,8 @@ impl Recorder<'_> {
         let mut records = before.clone();
         change(&mut records);
         if records != before {
-            let (divergence, cluster_id) = (standby.divergence, standby.cluster_id);
+            let divergence = standby.divergence;
+            let cluster_id = standby.cluster_id;
             let state = SourceState { divergence, cluster_id, records: Some(records) };
             self.task.mirror(Change::SourceState(state)).await?;
         }
@@ -60,10 +61,8 @@ impl Recorder<'_> {
         let index = link.call(StatusRequest {}).await?.raft_applied_index;
         let head = link.head().await?;
         let surplus = index.cast_signed().saturating_sub(head.revision);
-        let (position, synced) = (
-            SourcePosition { term: head.raft_term, surplus },
-            self.task.progress.borrow().reverse.common,
-        );
+        let position = SourcePosition { term: head.raft_term, surplus };
+        let synced = self.task.progress.borrow().reverse.common;
         self.update_records(|r| (r.position, r.replayed) = (Some(position), synced)).await
     }
 

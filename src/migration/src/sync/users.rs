@@ -42,12 +42,14 @@ impl UserSync<'_> {
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => {}
             status => {
-                let (status, local) = (status?, view.auth()?);
+                let status = status?;
+                let local = view.auth()?;
                 let remote = (status.enabled, status.auth_revision.max(1));
                 return Ok(Some(remote == (local.enabled, local.revision.max(1))));
             }
         }
-        let (users, roles) = (view.users()?, view.roles()?);
+        let users = view.users()?;
+        let roles = view.roles()?;
         drop(view);
         let has_any = !users.is_empty() || !roles.is_empty();
         let has_same = same_permissions(link, users, roles).await?;
@@ -92,7 +94,9 @@ impl UserSync<'_> {
     pub(crate) async fn push_users(self, link: &Link, force: bool) -> Result<()> {
         let _guard = self.task.locks.users.lock().await;
         let (view, _) = self.task.state(Freshness::Any).await?;
-        let (local, users, roles) = (view.auth()?, view.users()?, view.roles()?);
+        let local = view.auth()?;
+        let users = view.users()?;
+        let roles = view.roles()?;
         drop(view);
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => {
@@ -106,7 +110,7 @@ impl UserSync<'_> {
                 let status = status?;
                 let remote =
                     auth::table::State { enabled: status.enabled, revision: status.auth_revision };
-                Box::pin(self.push_changes(link, [local, remote], (users, roles), force)).await?;
+                Box::pin(self.push_changes(link, [local, remote], users, roles, force)).await?;
             }
         }
         self.task
@@ -119,10 +123,12 @@ impl UserSync<'_> {
         self,
         link: &Link,
         [local, remote]: [auth::table::State; 2],
-        (mut users, roles): (Vec<User>, Vec<Role>),
+        mut users: Vec<User>,
+        roles: Vec<Role>,
         force: bool,
     ) -> Result<()> {
-        let (epoch, moved_at) = (self.task.standby.epoch, self.task.standby.moved_at_auth.max(1));
+        let epoch = self.task.standby.epoch;
+        let moved_at = self.task.standby.moved_at_auth.max(1);
         let mut current =
             PushedUsers { epoch, local: local.revision.max(1), source: remote.revision.max(1) };
         let pushed = self.task.recorder().records().users.filter(|pushed| pushed.epoch == epoch);
@@ -229,7 +235,9 @@ async fn push_permissions(
     let remote = link.call(AuthRoleGetRequest { role: name.clone() }).await?.perm;
     for extra in remote.clone() {
         if !role.key_permission.contains(&extra) {
-            let (role, key, range_end) = (name.clone(), extra.key, extra.range_end);
+            let role = name.clone();
+            let key = extra.key;
+            let range_end = extra.range_end;
             link.call(AuthRoleRevokePermissionRequest { role, key, range_end }).await?;
         }
     }
@@ -250,7 +258,8 @@ async fn push_user(
     let name = text(&user.name);
     if !exists {
         // UserAdd in etcd ignores a hash and would set an empty password, so use a random one.
-        let (name, password) = (name.clone(), format!("{:032x}", rand::random::<u128>()));
+        let name = name.clone();
+        let password = format!("{:032x}", rand::random::<u128>());
         let options = user.options;
         link.call(AuthUserAddRequest { name, password, options, ..Default::default() }).await?;
     }
@@ -262,7 +271,8 @@ async fn push_user(
     }
     // Set the password after the roles, so that the migration user never logs in without them.
     if !auth::has_no_password(&user) {
-        let (name, hashed_password) = (name.clone(), STANDARD.encode(&user.password));
+        let name = name.clone();
+        let hashed_password = STANDARD.encode(&user.password);
         link.call(AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })
             .await?;
     }

@@ -120,9 +120,10 @@ impl ContactHistory {
     fn timeout(&self, heartbeat: Duration, floor: DetectionFloor) -> Duration {
         fail::fail_point!("leader-suspected-early", |_| heartbeat / 20);
         let has_liveness = self.leader.is_some_and(|(vote, _)| self.sends_liveness == Some(vote));
-        match has_liveness && floor == DetectionFloor::Liveness {
-            true => self.liveness_gaps.timeout(LIVENESS_TIMEOUT_MIN),
-            false => self.gaps.timeout(heartbeat * HEARTBEATS_MIN),
+        if has_liveness && floor == DetectionFloor::Liveness {
+            self.liveness_gaps.timeout(LIVENESS_TIMEOUT_MIN)
+        } else {
+            self.gaps.timeout(heartbeat * HEARTBEATS_MIN)
         }
     }
 }

@@ -134,7 +134,9 @@ impl CheckedClock {
 
     fn read(&self, state: &mut State) -> ClockReading {
         // The thread may be preempted between the readings.
-        let (before, unix_us, after) = (self.monotonic(), self.clocks.wall(), self.monotonic());
+        let before = self.monotonic();
+        let unix_us = self.clocks.wall();
+        let after = self.monotonic();
         self.detect_jump(state, (unix_us - after, unix_us - before), after);
         let grown = |(bound, at)| bound + (after - at + SECOND) / ERROR_GROWTH;
         ClockReading {

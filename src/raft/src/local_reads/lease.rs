@@ -92,7 +92,8 @@ impl LocalReads {
         // The successor of a removed leader may be a sole voter, which waits for no reply.
         let is_voter = || voters.iter().all(|set| set.contains(&leader.node));
         let Some(now) = self.lease_time().filter(|_| is_voter()) else { return Vec::new() };
-        let (promises, leader) = (lock(&self.promises), leader_of(leader));
+        let promises = lock(&self.promises);
+        let leader = leader_of(leader);
         let holds = |(to, end)| to == leader && now < end && promises.released < Some(leader);
         promises.received.iter().filter(|(_, p)| holds(**p)).map(|(id, _)| id.0).collect()
     }
@@ -127,7 +128,9 @@ impl Reads<'_> {
 
     /// Gives `leader` a promise if this member holds its vote, and returns whether it did.
     pub(crate) async fn promise(self, leader: Vote, duration_us: u32) -> bool {
-        let (reads, leader, duration) = (self.local.clone(), leader_of(leader), duration_us.into());
+        let reads = self.local.clone();
+        let leader = leader_of(leader);
+        let duration = duration_us.into();
         if !(1..=DURATION_MAX).contains(&duration)
             || self.raft.0.peers.formats().persisted() < Format::READ_MODES
         {

@@ -83,9 +83,10 @@ impl Reads<'_> {
     /// Answers another member's clock probe.
     pub fn answer_clock_probe(self, probe: ClockProbe) -> ClockReading {
         let reading = self.clock_reading();
-        match probe.with_bound {
-            true => ClockReading { error_us: self.local.clock.error_bound(), ..reading },
-            false => reading,
+        if probe.with_bound {
+            ClockReading { error_us: self.local.clock.error_bound(), ..reading }
+        } else {
+            reading
         }
     }
 
@@ -132,10 +133,12 @@ impl Reads<'_> {
 
     /// Runs until Raft stops. Probes overlap, so a silent voter delays no verdict.
     async fn check_clocks(self, mode: ReadMode) {
-        let (reads, start) = (&self.local, Instant::now());
+        let reads = &self.local;
+        let start = Instant::now();
         let mut check = CrossCheck::new(self.raft.id(), mode);
         let mut probes = FuturesUnordered::new();
-        let (mut due, mut logged) = (start, None);
+        let mut due = start;
+        let mut logged = None;
         while !self.raft.is_stopped() {
             tokio::select! {
                 () = sleep_until(due) => {

@@ -106,7 +106,7 @@ fn read_chunks(
     let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
     orrery_storage::spawn_off_thread(async move {
         let SnapshotProgress { checksum, last_key } = progress;
-        for chunk in store.export_scope(scope).resume((checksum, &last_key)) {
+        for chunk in store.export_scope(scope).resume(checksum, &last_key) {
             let chunk = chunk.map_err(io::Error::other);
             if sender.send(chunk).await.is_err() {
                 // The transfer has ended.

@@ -158,7 +158,7 @@ mod tests {
         let transfer = IncomingSnapshot { start, id, progress: progress_tx, chunks };
         let sending = async move {
             let progress = progress_rx.await.unwrap();
-            let rest = outgoing.store.export().resume((progress.checksum, &progress.last_key));
+            let rest = outgoing.store.export().resume(progress.checksum, &progress.last_key);
             let mut sent = 0;
             for chunk in rest {
                 if sent == limit {

@@ -91,15 +91,16 @@ async fn establish(
     handler: &dyn Handler,
 ) -> Option<PeerConnection> {
     let result = timeout(HANDSHAKE_TIMEOUT, async {
-        let stream = match tls {
-            false => stream,
-            true => match accept_tls(inner, stream, from).await {
+        let stream = if tls {
+            match accept_tls(inner, stream, from).await {
                 Ok(stream) => stream,
                 Err(error) => {
                     log_rejected(inner, from, &error);
                     return Ok(None);
                 }
-            },
+            }
+        } else {
+            stream
         };
         read_hello(inner, stream, handler).await
     });

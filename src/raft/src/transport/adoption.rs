@@ -40,7 +40,7 @@ pub async fn serve_claim(
     cluster: ClusterId,
     claim: &(dyn Fn() -> Claim + Sync),
 ) {
-    document::serve(listener, tls, (cluster, PATH), &|| claim().to_json()).await;
+    document::serve(listener, tls, cluster, PATH, &|| claim().to_json()).await;
 }
 
 /// Fetches the claim at `url`. Returns `None` unless an adopting or adopted member of `cluster`
@@ -48,7 +48,8 @@ pub async fn serve_claim(
 pub async fn fetch_claim(
     network: &dyn Network,
     tls: Option<&Tls>,
-    (cluster, url): (ClusterId, &PeerUrl),
+    cluster: ClusterId,
+    url: &PeerUrl,
 ) -> Option<Claim> {
     let response = io_timeout(TIMEOUT, http::request(network, tls, url, PATH)).await.ok()?;
     let resp = http::Response::parse(&response).ok().filter(|resp| resp.cluster == cluster)?;

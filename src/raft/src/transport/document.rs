@@ -23,7 +23,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn serve(
     mut listener: Box<dyn Listener>,
     tls: Option<&Tls>,
-    (cluster, path): (ClusterId, &str),
+    cluster: ClusterId,
+    path: &str,
     render: &(dyn Fn() -> String + Sync),
 ) {
     let mut conns = FuturesUnordered::new();

@@ -191,7 +191,7 @@ pub(super) async fn request(
     url: &PeerUrl,
     path: &str,
 ) -> io::Result<Vec<u8>> {
-    exchange(network, tls, url, (&format!("GET {path}"), "")).await
+    exchange(network, tls, url, &format!("GET {path}"), "").await
 }
 
 /// Sends a request and returns the raw response. `line` is the method and path; `headers` consists
@@ -200,7 +200,8 @@ pub(super) async fn exchange(
     network: &dyn Network,
     tls: Option<&Tls>,
     url: &PeerUrl,
-    (line, headers): (&str, &str),
+    line: &str,
+    headers: &str,
 ) -> io::Result<Vec<u8>> {
     let mut stream = connect(network, tls, url).await?;
     let request = format!("{line} HTTP/1.0\r\nHost: {}\r\n{headers}\r\n", url.address);

@@ -38,7 +38,7 @@ pub async fn post_join(
     request: &[u8],
 ) -> Result<Bytes, String> {
     let header = format!("{HEADER}: {}\r\n", STANDARD.encode(request));
-    let response = io_timeout(TIMEOUT, http::exchange(network, tls, url, (REQUEST, &header))).await;
+    let response = io_timeout(TIMEOUT, http::exchange(network, tls, url, REQUEST, &header)).await;
     let response = response.map_err(|error| orrery_tls::go_error(&error))?;
     let invalid = |reason| format!("not a peer URL of a release that supports --join: {reason}");
     let body = http::Response::parse(&response).map_err(invalid)?.body;

@@ -80,7 +80,7 @@ pub async fn serve_state(
     tls: Option<&Tls>,
     state: &(dyn Fn() -> PeerState + Sync),
 ) {
-    document::serve(listener, tls, (ClusterId(0), PATH), &|| state().to_json()).await;
+    document::serve(listener, tls, ClusterId(0), PATH, &|| state().to_json()).await;
 }
 
 /// Fetches the state of the process at `url`.

@@ -145,9 +145,10 @@ impl Lane {
     }
 
     fn stream_timeout_ticks(&self) -> u32 {
-        match self.is_commit_blocked.load(Ordering::Relaxed) {
-            true => BLOCKED_TIMEOUT_TICKS,
-            false => TIMEOUT_TICKS,
+        if self.is_commit_blocked.load(Ordering::Relaxed) {
+            BLOCKED_TIMEOUT_TICKS
+        } else {
+            TIMEOUT_TICKS
         }
     }
 

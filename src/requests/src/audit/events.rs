@@ -40,21 +40,27 @@ pub(super) async fn run(
     mut queue: mpsc::Receiver<QueuedEvent>,
 ) {
     let Some(to) = &deps.destination else { return };
-    let (mut members, closing) = (deps.members.clone(), &auditor.0.closing);
-    let (mut chain, mut events, mut is_first) = (None, Vec::new(), true);
+    let mut members = deps.members.clone();
+    let closing = &auditor.0.closing;
+    let mut chain = None;
+    let mut events = Vec::new();
+    let mut is_first = true;
     loop {
-        let (is_last, mut has_failed) = (closing.is_cancelled(), false);
+        let is_last = closing.is_cancelled();
+        let mut has_failed = false;
         events.extend(auditor.newly_audited_watches(&members.borrow_and_update().audit));
         events.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE_MAX));
-        let (dropped, count) = (auditor.0.dropped.swap(0, Ordering::Relaxed), events.len() as u64);
+        let dropped = auditor.0.dropped.swap(0, Ordering::Relaxed);
+        let count = events.len() as u64;
         // A restored history has no ID until a member has started.
         let has_started = || members.borrow().rows.iter().any(|row| row.incarnation.is_some());
         if !is_first || dropped + count > 0 || auditor.is_enabled() && has_started() {
             let history = history::read(&deps.storage.snapshot()).unwrap_or_default();
-            let (events, history) =
-                (std::mem::take(&mut events), orrery_audit::history_name(history.id));
+            let events = std::mem::take(&mut events);
+            let history = orrery_audit::history_name(history.id);
             let round = Round { events, dropped, history, is_first, is_last };
-            let (open, destination) = (chain.take(), to.clone());
+            let open = chain.take();
+            let destination = to.clone();
             let work = move || round.append(open, &destination);
             let (result, is_late) = write(auditor, deps, Stream::Events, work).await;
             has_failed = is_late || result.is_err();

@@ -45,7 +45,8 @@ impl Auditor {
     /// Logs a watch now if its keys are audited, and again whenever they become so.
     pub fn open_watch(
         &self,
-        (client, user): (Client, String),
+        client: Client,
+        user: String,
         method: &'static str,
         range: KeyRange,
     ) -> AuditedWatch {
@@ -66,8 +67,8 @@ impl Auditor {
         }
         state.settings = settings.clone();
         let event = |watch: &mut OpenWatch| {
-            let (event, origin) =
-                (watch.update(settings)?, self.origin(&watch.client, &watch.user));
+            let event = watch.update(settings)?;
+            let origin = self.origin(&watch.client, &watch.user);
             Some(QueuedEvent { unix_ms: now_ms(), origin, event })
         };
         state.watches.values_mut().filter_map(event).collect()
@@ -92,7 +93,8 @@ impl OpenWatch {
         let is_audited = settings.enabled && prefixes.any(|p| self.range.overlaps_prefix(p));
         let was_logged = std::mem::replace(&mut self.is_logged, is_audited);
         (is_audited && !was_logged).then(|| {
-            let (method, range) = (Some(self.method), Some(self.range.clone()));
+            let method = Some(self.method);
+            let range = Some(self.range.clone());
             AuditEvent { name: "read", method, range, ..AuditEvent::default() }
         })
     }

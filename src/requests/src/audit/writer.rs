@@ -51,7 +51,9 @@ pub(super) async fn run(auditor: Auditor, deps: AuditDeps, queue: mpsc::Receiver
 /// Exports records and trims them. While auditing is off, it runs only when the settings change, or
 /// when a compaction waits for it.
 async fn write_changes(auditor: &Auditor, deps: &AuditDeps) {
-    let (mut exporter, mut trimmed, mut members) = (None, 0, deps.members.clone());
+    let mut exporter = None;
+    let mut trimmed = 0;
+    let mut members = deps.members.clone();
     loop {
         let is_enabled = members.borrow_and_update().audit.enabled;
         METRICS.admin.audit_enabled.set(is_enabled.into());
@@ -83,7 +85,8 @@ async fn export(
 ) -> Result<Export, String> {
     let mut view = mvcc::View::new(deps.storage.snapshot()).map_err(|error| error.to_string())?;
     let mut exported = orrery_audit::position(view.snapshot()).map_err(|e| e.to_string())?.sequence;
-    let (mut revision, mut is_late) = (view.revision(), false);
+    let mut revision = view.revision();
+    let mut is_late = false;
     if let Some(to) = &deps.destination
         && (exported > 0 || has_earlier_log(auditor, deps).await)
     {
@@ -93,7 +96,9 @@ async fn export(
             view = fresh;
             revision = view.revision();
         }
-        let (open, destination, dir) = (exporter.take(), to.clone(), to.dir.display());
+        let open = exporter.take();
+        let destination = to.clone();
+        let dir = to.dir.display();
         let work = move || {
             let mut exporter = open.map_or_else(|| Exporter::open(&destination, &view), Ok)?;
             exporter.export(&view).map(|()| exporter)
@@ -137,7 +142,9 @@ pub(super) async fn write<T: Send + 'static>(
     stream: Stream,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> (T, bool) {
-    let (dir, start, mut is_late) = (&auditor.0.directory, Instant::now(), false);
+    let dir = &auditor.0.directory;
+    let start = Instant::now();
+    let mut is_late = false;
     let dependency = Dependency::new(Kind::AuditDirectory, format!("the audit directory {dir}"));
     let mut work = pin!(off_thread(move || {
         let _pending = dependency.begin();
@@ -165,7 +172,8 @@ async fn trim(
 ) -> Result<(), orrery_storage::Error> {
     let end = exported.saturating_sub(KEPT_RECORDS);
     while *trimmed + (TRIMMED_PER_WRITE as u64) < end {
-        let (snapshot, from) = (deps.storage.snapshot(), *trimmed);
+        let snapshot = deps.storage.snapshot();
+        let from = *trimmed;
         let work = move || orrery_audit::trim(&snapshot, from..end, TRIMMED_PER_WRITE);
         *trimmed = off_thread(move || no_yield_if(true, work)).await?;
     }

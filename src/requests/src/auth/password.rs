@@ -45,7 +45,8 @@ impl PasswordHasher {
         password: &str,
         stored: Option<Bytes>,
     ) -> Result<bool, Error> {
-        let (password, cost) = (password.to_owned(), self.cost);
+        let password = password.to_owned();
+        let cost = self.cost;
         self.run_blocking(move || match stored {
             Some(expected) => is_hash_of(&expected, &password),
             None => {

@@ -60,7 +60,8 @@ impl Authenticator {
             self.wait_applied(position.applied.map_or(0, |id| id.index)).await?;
             self.caller(creds).await?;
         }
-        let (checked, changes) = (RulesVersion::default(), stream::select_all([changes.boxed()]));
+        let checked = RulesVersion::default();
+        let changes = stream::select_all([changes.boxed()]);
         Ok(ReadAccess { auth: self.clone(), user, password, checked, changes })
     }
 }

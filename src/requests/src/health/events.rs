@@ -181,20 +181,15 @@ impl EventLog {
             };
             let previous = self.peers.insert(*id, condition).unwrap_or(UNKNOWN);
             if previous != condition {
-                self.log_health(*id, (previous, condition), cause, term);
+                self.log_health(*id, previous, condition, cause, term);
             }
         }
     }
 
-    fn log_health(
-        &self,
-        id: MemberId,
-        (previous, condition): (&str, &str),
-        cause: &str,
-        term: u64,
-    ) {
+    fn log_health(&self, id: MemberId, previous: &str, condition: &str, cause: &str, term: u64) {
         let name = self.name(id);
-        let (is_shut_down, cause) = (cause == SHUT_DOWN, format!("{name} {cause}"));
+        let is_shut_down = cause == SHUT_DOWN;
+        let cause = format!("{name} {cause}");
         let is_healthy = condition == Condition::Healthy.name();
         // Meeting a healthy peer is no change of that peer.
         if !is_healthy || previous != UNKNOWN {

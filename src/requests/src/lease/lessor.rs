@@ -78,7 +78,9 @@ impl Lessor {
         members: watch::Receiver<Arc<Members>>,
         connections: watch::Receiver<Arc<Connections>>,
     ) -> Lessor {
-        let (timers, wake, done) = (Arc::default(), Arc::default(), watch::Sender::default());
+        let timers = Arc::default();
+        let wake = Arc::default();
+        let done = watch::Sender::default();
         Lessor { raft, members, connections, timers, wake, done, unapplied: Arc::default() }
     }
 
@@ -112,7 +114,8 @@ impl Lessor {
 
     /// Flags interruptions of leadership and drops the timers of past terms. Runs until Raft stops.
     pub(crate) async fn watch_interruptions(&self) {
-        let (id, mut leadership) = (self.raft.id(), self.raft.leadership());
+        let id = self.raft.id();
+        let mut leadership = self.raft.leadership();
         loop {
             if leadership.wait_for(|l| l.leader != Some(id)).await.is_err() {
                 return;
@@ -177,15 +180,14 @@ impl Lessor {
                 }
             });
         }
-        let unapplied = match applied.wait_unless_stalled(index).await.ok()? {
-            true => None,
-            false => {
-                // Without timers, the index may refer to an uncommitted entry.
-                self.with_timers(|_, _| ())?;
-                let mut unapplied = self.unapplied.lock().await;
-                unapplied.read_to(&self.raft, index).await.ok()?;
-                Some(unapplied)
-            }
+        let unapplied = if applied.wait_unless_stalled(index).await.ok()? {
+            None
+        } else {
+            // Without timers, the index may refer to an uncommitted entry.
+            self.with_timers(|_, _| ())?;
+            let mut unapplied = self.unapplied.lock().await;
+            unapplied.read_to(&self.raft, index).await.ok()?;
+            Some(unapplied)
         };
         let ttls: Vec<i64> = self.with_timers(|timers, now| {
             // Any leader elected since the request arrived extends every lease by at least this

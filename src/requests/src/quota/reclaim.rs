@@ -56,7 +56,8 @@ impl Quota {
         let rows = self.0.storage.row_count();
         self.disks().iter_mut().for_each(|disk| disk.set_rows(rows));
         self.estimate().admitted = u64::MAX;
-        let (after, took) = (self.0.storage.sizes(), started.elapsed());
+        let after = self.0.storage.sizes();
+        let took = started.elapsed();
         if let Some(observer) = &*self.0.defrag_observer.lock().expect(POISONED) {
             observer(took);
         }
@@ -133,7 +134,8 @@ impl Quota {
         let files = self.0.storage.file_bytes();
         let step = SizeUnit::for_dir(dir).compaction_bytes().min(files);
         let Some(free) = free_bytes(dir).ok().filter(|free| *free < step) else { return Ok(()) };
-        let (storage, tombstones) = (self.0.storage.clone(), files / TOMBSTONE_DIVISOR);
+        let storage = self.0.storage.clone();
+        let tombstones = files / TOMBSTONE_DIVISOR;
         if !off_thread(move || rows_fit(&storage, free.saturating_sub(tombstones))).await? {
             warn!(free, needed = step, "not enough disk space to defragment");
             return Err(Error::NoSpaceToDefragment);

@@ -19,7 +19,8 @@ impl Quota {
         let Ok(members) = Members::read(&self.0.storage.snapshot()) else { return };
         let stale: Vec<_> = alarms.iter().filter(|a| members.is_removed(a.member)).collect();
         for alarm in stale {
-            let (member, kind) = (alarm.member, alarm.kind.name());
+            let member = alarm.member;
+            let kind = alarm.kind.name();
             match self.propose(AlarmAction::Deactivate, alarm).await {
                 Ok(()) => info!(%member, %kind, "deactivated the alarm of a removed member"),
                 Err(error) => {

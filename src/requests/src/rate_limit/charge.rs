@@ -104,7 +104,8 @@ impl Charge {
         if let Some(largest) = shares.values_mut().max_by_key(|share| share.estimate) {
             largest.estimate = largest.estimate.max(min_cost);
         }
-        let (meter, connection) = (Meter::new(payers.tenants.segments.clone()), flow.0);
+        let meter = Meter::new(payers.tenants.segments.clone());
+        let connection = flow.0;
         let flow = (!payers.tenants.budgets.observe).then_some(flow);
         let stage = Stage::Waiting;
         let mut charge =
@@ -113,7 +114,7 @@ impl Charge {
             let tenant = charge.payers.tenant(*idx);
             let heartbeats = charge.payers.tenants.heartbeats();
             (share.source, share.advance) =
-                share.take_advance((tenant, heartbeats), priority, flow).await?;
+                share.take_advance(tenant, heartbeats, priority, flow).await?;
         }
         charge.stage = Stage::Running;
         Ok(charge)
@@ -147,7 +148,7 @@ impl Charge {
         for (idx, _) in budgeted {
             let bucket = &self.payers.tenant(*idx).bucket;
             if !self.payers.tenants.budgets.observe && !bucket.try_take(0.0) {
-                let _ = bucket.take((self.connection, 0), || 0.0).await;
+                let _ = bucket.take(self.connection, 0, || 0.0).await;
             }
         }
     }
@@ -162,7 +163,8 @@ impl Charge {
             let implicit = Share { source: Source::Budget, ..Share::default() };
             let tenant = self.payers.tenant(idx);
             let share = self.shares.entry(idx).or_insert(implicit);
-            let (advance, mut counted) = (std::mem::take(&mut share.advance), cost.units);
+            let advance = std::mem::take(&mut share.advance);
+            let mut counted = cost.units;
             let mut requests = u64::from(is_first && cost.units > Units(0));
             // Deleting a key, with one comparison, was paid for when the key was written.
             let freed = if self.priority == Priority::Deletion { cost.keys_deleted } else { 0 };
@@ -214,11 +216,13 @@ impl Share {
     /// `flow` (observe mode), only records that the request would have been throttled.
     async fn take_advance(
         self,
-        (tenant, heartbeats): (&Tenant, &Tenant),
+        tenant: &Tenant,
+        heartbeats: &Tenant,
         priority: Priority,
         flow: Option<(u64, usize)>,
     ) -> Result<(Source, f64), Error> {
-        let (min, allowance) = (self.estimate.get(), tenant.allowances.get(priority));
+        let min = self.estimate.get();
+        let allowance = tenant.allowances.get(priority);
         let small = if self.is_scan { min.max(SCAN_ADVANCE) } else { min };
         let advance = || if self.is_scan { min.max(tenant.scan_estimate()) } else { min };
         if allowance.is_some_and(|b| b.try_take(small)) {

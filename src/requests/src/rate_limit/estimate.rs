@@ -138,7 +138,8 @@ impl RequestCost for TxnRequest {
     }
 
     fn is_short(&self) -> bool {
-        let (mut keys, mut has_range) = (0, false);
+        let mut keys = 0;
+        let mut has_range = false;
         self.visit_ranges(&mut |_, end| {
             (keys, has_range) = (keys + 1, has_range || !end.is_empty())
         });

@@ -68,10 +68,11 @@ impl RateLimiter {
     pub(super) async fn count_usage(&self, quotas: Vec<Limit>) -> Result<LimitUsage, Error> {
         let view = self.0.deps.reader.view(Freshness::Linearizable).await?;
         let counted = off_thread(move || {
-            let (rows, rev) = (view.keys().snapshot(), view.keys().revision());
+            let rows = view.keys().snapshot();
+            let rev = view.keys().revision();
             let before = rate_limit::read(rows)?;
             let usage = prefix_quota::load(rows, rev, &before)?.unwrap_or_default();
-            prefix_quota::count((rows, rev), &quotas, (before.limits(), &usage.prefixes))
+            prefix_quota::count(rows, rev, &quotas, (before.limits(), &usage.prefixes))
         });
         Ok(counted.await?)
     }

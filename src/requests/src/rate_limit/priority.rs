@@ -106,7 +106,8 @@ pub(super) fn for_txn(txn: &TxnRequest) -> Priority {
 }
 
 fn has_one_key(txn: &TxnRequest) -> bool {
-    let (mut first, mut is_same) = (None, true);
+    let mut first = None;
+    let mut is_same = true;
     txn.visit_ranges(&mut |key, _| is_same &= first.get_or_insert_with(|| key.clone()) == key);
     is_same
 }

@@ -63,7 +63,8 @@ impl Credits {
     /// Accrues or spends credit for `time` at the given usage.
     pub(super) fn advance(&mut self, time: Duration, all: &[ContainerUsage<'_>]) {
         let credit = |usage: &ContainerUsage<'_>| {
-            let (name, base) = (usage.container.full_name(), f64::from(usage.container.throughput));
+            let name = usage.container.full_name();
+            let base = f64::from(usage.container.throughput);
             // Anything above the dedicated rate came from the pool.
             let spent = usage.total().rate.min(self.dedicated(usage.container));
             let credit = self.0.get(&name).unwrap_or(&0.0) + (base - spent) * time.as_secs_f64();
@@ -79,7 +80,8 @@ impl Credits {
         };
         let excess: Vec<f64> = all.iter().map(excess).collect();
         let rate = |(idx, usage): (usize, &ContainerUsage<'_>)| {
-            let (container, pool) = (usage.container, usage.container.database());
+            let container = usage.container;
+            let pool = usage.container.database();
             let others = all.iter().enumerate().filter(|(other, u)| {
                 container.share > 0
                     && u.container.share > 0

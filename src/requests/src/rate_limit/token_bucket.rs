@@ -127,9 +127,10 @@ impl TokenBucket {
     pub(super) fn try_take(&self, units: f64) -> bool {
         let mut state = self.refill();
         let ready = state.is_ready();
-        match ready {
-            true => state.consume(units),
-            false => state.throttled = true,
+        if ready {
+            state.consume(units)
+        } else {
+            state.throttled = true
         }
         ready
     }
@@ -140,10 +141,11 @@ impl TokenBucket {
     /// Fails if the queue is full.
     pub(super) async fn take(
         &self,
-        (flow, bytes): (u64, usize),
+        flow: u64,
+        bytes: usize,
         units: impl Fn() -> f64,
     ) -> Result<f64, Error> {
-        let mut waiter = Waiter::enqueue(self, (flow % FLOWS, bytes + CALL_BYTES), units())?;
+        let mut waiter = Waiter::enqueue(self, flow % FLOWS, bytes + CALL_BYTES, units())?;
         loop {
             let units = units();
             let delay = {
@@ -215,7 +217,8 @@ impl State {
 impl Waiter<'_> {
     fn enqueue(
         bucket: &TokenBucket,
-        (flow, bytes): (u64, usize),
+        flow: u64,
+        bytes: usize,
         units: f64,
     ) -> Result<Waiter<'_>, Error> {
         let queue = &mut bucket.refill().queue;
@@ -223,7 +226,8 @@ impl Waiter<'_> {
         if queue.bytes > 0 && queue.bytes + bytes > QUEUE_BYTES_MAX {
             return Err(Error::TooManyRequests);
         }
-        let (next, refund) = (queue.next.entry(flow).or_default(), (units * 100.0) as u64);
+        let next = queue.next.entry(flow).or_default();
+        let refund = (units * 100.0) as u64;
         let key = (queue.vtime.max(*next), queue.seq);
         *next = key.0 + refund;
         (queue.bytes, queue.seq) = (queue.bytes + bytes, queue.seq + 1);
@@ -262,7 +266,7 @@ mod tests {
     async fn admits_at_rate_after_repaying_debt() {
         let (bucket, start) = (empty(1000.0), Instant::now());
         bucket.adjust(2000.0);
-        join_all((0..300).map(|_| bucket.take((0, 0), || 10.0))).await;
+        join_all((0..300).map(|_| bucket.take(0, 0, || 10.0))).await;
         assert!((4990..=4990 + SLEEP_MIN.as_millis()).contains(&start.elapsed().as_millis()));
         let (rate, saturated) = bucket.sample(start.elapsed());
         assert_eq!(((rate / 100.0) as u32, saturated), (10, true));
@@ -271,7 +275,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn releases_waiters_in_batches() {
         let bucket = empty(10_000.0);
-        let admit = |_| async { bucket.take((0, 0), || 5.0).await.map(|_| Instant::now()) };
+        let admit = |_| async { bucket.take(0, 0, || 5.0).await.map(|_| Instant::now()) };
         let mut times = join_all((0..2000).map(admit)).await;
         times.dedup();
         assert!((39..=41).contains(&times.len()), "{}", times.len());
@@ -280,10 +284,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn flows_get_equal_share_by_cost() {
         let (bucket, start) = (empty(1000.0), Instant::now());
-        let lists = join_all((0..100).map(|_| bucket.take((1, 0), || 100.0)));
+        let lists = join_all((0..100).map(|_| bucket.take(1, 0, || 100.0)));
         let writes = async {
             for _ in 0..200 {
-                bucket.take((2, 0), || 5.0).await.unwrap();
+                bucket.take(2, 0, || 5.0).await.unwrap();
             }
             start.elapsed()
         };
@@ -295,11 +299,11 @@ mod tests {
     async fn full_queue_rejects_until_waiter_cancels() {
         let bucket = empty(400.0);
         bucket.adjust(1e9);
-        let mut first = Box::pin(bucket.take((0, QUEUE_BYTES_MAX), || 1.0));
+        let mut first = Box::pin(bucket.take(0, QUEUE_BYTES_MAX, || 1.0));
         assert_eq!((&mut first).now_or_never(), None);
-        assert_eq!(bucket.take((1, 0), || 1.0).await, Err(Error::TooManyRequests));
+        assert_eq!(bucket.take(1, 0, || 1.0).await, Err(Error::TooManyRequests));
         drop(first);
-        let mut next = Box::pin(bucket.take((1, 0), || 1.0));
+        let mut next = Box::pin(bucket.take(1, 0, || 1.0));
         assert_eq!((&mut next).now_or_never(), None);
         bucket.set_rate(None);
         assert_eq!(next.await, Ok(1.0));

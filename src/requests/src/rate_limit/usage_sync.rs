@@ -31,12 +31,14 @@ type PeerUsage = Vec<HashMap<String, Usage>>;
 
 /// Runs the usage sync until Raft stops. Idles while no rate limits are configured.
 pub(super) async fn run(deps: &RateLimiterDeps, local: &LocalUsage) {
-    let (mut budgets, mut credits, mut peers) =
-        (deps.budgets.clone(), Credits::default(), PeerUsage::new());
+    let mut budgets = deps.budgets.clone();
+    let mut credits = Credits::default();
+    let mut peers = PeerUsage::new();
     let mut last = Instant::now();
     loop {
         let config = budgets.borrow_and_update().budgets.clone().unwrap_or_default();
-        let (prev, enabled) = (local.tenants(), config.is_enabled());
+        let prev = local.tenants();
+        let enabled = config.is_enabled();
         let tenants = Tenants::new(config, &deps.region, prev.as_ref().map_or(&[], |t| &t.list));
         let tenants = Arc::new(tenants);
         // Set the rates before publishing, so that no request sees a new tenant without one.
@@ -117,7 +119,8 @@ pub(super) async fn cluster_usage(
     deps: &RateLimiterDeps,
     local: &LocalUsage,
 ) -> (Vec<TenantUsage>, Vec<String>) {
-    let (req, mut unreachable) = (UsageRequest { with_minutes: true }, Vec::new());
+    let req = UsageRequest { with_minutes: true };
+    let mut unreachable = Vec::new();
     let mut all = local.report(req).tenants;
     if !all.is_empty() {
         for result in poll_peers(deps, req).await {

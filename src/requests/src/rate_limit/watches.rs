@@ -55,7 +55,8 @@ impl Metering for Payer {
         let priority = if lag <= RECENT_REVISIONS { Priority::Replay } else { Priority::Normal };
         let acquire = async move {
             loop {
-                let (payers, flow) = (payer.payers()?, (payer.connection, 0));
+                let payers = payer.payers()?;
+                let flow = (payer.connection, 0);
                 let estimate = vec![OpCost { keys: Some(range.clone()), units: ONE, deleted: 0 }];
                 let demand =
                     Demand { method: Method::Watch, priority, estimate, min_cost: ONE, flow };

@@ -26,7 +26,8 @@ pub async fn run<T, R: Future<Output = ()>>(
     let mut in_flight = FuturesUnordered::new();
     let mut next = Instant::now();
     loop {
-        let (is_first, is_full) = (in_flight.is_empty(), in_flight.len() >= IN_FLIGHT_MAX);
+        let is_first = in_flight.is_empty();
+        let is_full = in_flight.len() >= IN_FLIGHT_MAX;
         let mut batch = Vec::new();
         let recv = async {
             if !is_first {

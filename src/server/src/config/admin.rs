@@ -48,7 +48,8 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
             ..StoreConfig::default()
         })
     };
-    let (backup, restore_from) = (store("backup-to"), store("restore-from"));
+    let backup = store("backup-to");
+    let restore_from = store("restore-from");
     if backup.as_ref().is_some_and(|backup| backup.key_file.is_none()) {
         return Err(Error::NoBackupKey);
     }
@@ -61,8 +62,8 @@ pub(super) fn check(raw: &RawConfig) -> Result<AdminConfig, Error> {
     let join_token_file = file("join-token-file");
     let set_flags = raw.set_flags();
     let members = members::check(raw)?;
-    let (bytes_max, copies_to_stdout) =
-        (raw.settings().audit_log_bytes, raw.settings().audit_log_stdout);
+    let bytes_max = raw.settings().audit_log_bytes;
+    let copies_to_stdout = raw.settings().audit_log_stdout;
     let audit_log =
         file("audit-log-dir").map(|dir| Destination { dir, bytes_max, copies_to_stdout });
     if copies_to_stdout && audit_log.is_none() {

@@ -25,7 +25,8 @@ pub(crate) fn read(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Action, Error> {
     let mut raw = RawConfig::default();
-    let (mut version, mut file) = (false, String::new());
+    let mut version = false;
+    let mut file = String::new();
     let mut arguments = arguments.into_iter().map(|argument| {
         argument.into_string().map_err(|arg| Error::NotUtf8(arg.to_string_lossy().into_owned()))
     });

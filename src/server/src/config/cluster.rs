@@ -56,7 +56,8 @@ impl InitialCluster {
         };
         if self.state == ClusterState::New {
             if let Some(missing) = missing(name, own, advertise) {
-                let (set, diff) = (join(advertise), difference(advertise, own));
+                let set = join(advertise);
+                let diff = difference(advertise, own);
                 return Err(Error::NotAdvertised { missing, set, diff });
             }
             if let Some(missing) = missing(name, advertise, own) {

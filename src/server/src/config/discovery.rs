@@ -62,7 +62,8 @@ impl fmt::Debug for User {
 impl Discovery {
     /// Parses the discovery flags, with etcd's checks in etcd's order.
     pub(crate) fn parse(raw: &RawConfig) -> Result<Discovery, Error> {
-        let (domain, token) = (raw.text("discovery-srv"), raw.text("discovery-token"));
+        let domain = raw.text("discovery-srv");
+        let token = raw.text("discovery-token");
         let endpoints: BTreeSet<String> = raw.list("discovery-endpoints").into_iter().collect();
         let is_static = raw.is_set("initial-cluster") && !raw.text("initial-cluster").is_empty();
         let methods = [is_static, !domain.is_empty(), !endpoints.is_empty()];

@@ -111,7 +111,9 @@ pub(crate) fn help() -> String {
                 Effect::Active | Effect::Removed | Effect::FileOnly => "",
                 Effect::Inert => " (accepted, without effect here)",
             };
-            let (name, default, text) = (flag.name, flag.default, flag.help);
+            let name = flag.name;
+            let default = flag.default;
+            let text = flag.help;
             let _ = writeln!(help, "  --{name} '{default}'\n    {text}{note}");
             if name == "feature-gates" {
                 for gate in Features::help() {

@@ -54,8 +54,8 @@ impl MembersConfig {
         };
         let parse = |text: String| {
             let mut words = small_file::words(&text);
-            let (point, history) =
-                (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+            let point = words.next().unwrap_or_default();
+            let history = words.next().unwrap_or_default();
             match words.next() {
                 Some(_) => Err("expected a value of --restore and an optional history ID"),
                 None => Ok((parse_restore(point)?, parse_history(history)?)),
@@ -138,7 +138,8 @@ fn parse_list(text: &str) -> Result<MemberList, String> {
         return Err(format!("expected NAME=PEER_URL, found {word:?}"));
     }
     let cluster = InitialCluster::parse(&pairs.join(","), ClusterState::New, String::new());
-    let (mut list, mut seen) = (MemberList::new(), Vec::new());
+    let mut list = MemberList::new();
+    let mut seen = Vec::new();
     for (name, urls) in cluster.map_err(|error| error.to_string())?.members {
         let urls = urls.iter().map(|url| url.as_str().parse::<PeerUrl>());
         let urls = urls.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;

@@ -45,7 +45,8 @@ pub(crate) fn find(name: &str) -> Option<&'static RemovedFlag> {
 }
 
 const fn removed(name: &'static str, kind: Kind, successor: Successor) -> RemovedFlag {
-    let (section, effect) = (Section::Unsafe, Effect::Removed);
+    let section = Section::Unsafe;
+    let effect = Effect::Removed;
     let flag = orrery_settings::Flag { name, section, kind, default: "", effect, help: "" };
     RemovedFlag { flag, successor }
 }

@@ -28,7 +28,8 @@ pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Tim
         "regional" => preset(100),
         "global" => preset(250),
         other => {
-            let (setting, value) = ("timing".to_owned(), other.to_owned());
+            let setting = "timing".to_owned();
+            let value = other.to_owned();
             let reason = format!("expected one of {}", TIMING_PRESETS.join(", "));
             return Err(Error::BadValue { setting, value, reason });
         }
@@ -45,7 +46,8 @@ pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Tim
 /// Validates etcd's timing flags. The election timeout must be at least 5 heartbeat intervals.
 fn from_flags(raw: &RawConfig) -> Result<Timing, Error> {
     let settings = raw.settings();
-    let (heartbeat_ms, election_ms) = (settings.heartbeat_interval, settings.election_timeout);
+    let heartbeat_ms = settings.heartbeat_interval;
+    let election_ms = settings.election_timeout;
     if heartbeat_ms == 0 {
         return Err(Error::ZeroInterval(HEARTBEAT));
     }

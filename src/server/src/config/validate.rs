@@ -106,7 +106,8 @@ fn data_dir(raw: &RawConfig, name: &str) -> Result<String, Error> {
         return Ok(dir.to_owned());
     }
     // etcd's default, so that a member does not start empty beside the data of the same flags.
-    let (own, etcds) = (format!("{name}.orrery"), format!("{name}.etcd"));
+    let own = format!("{name}.orrery");
+    let etcds = format!("{name}.etcd");
     let has_member = |dir: &str| DataDir::exists(dir.as_ref()) || has_etcd_data(dir.as_ref());
     if has_member(&own) && DataDir::exists(etcds.as_ref()) {
         return Err(Error::TwoDataDirs(name.to_owned()));
@@ -132,9 +133,10 @@ fn listeners(
     let advertise = parse_urls(raw, names.advertise, Url::parse_advertised, Url::to_string);
     let advertise = advertise.map_err(|reason| {
         let value = raw.text(names.advertise).to_owned();
-        match names.advertise == PEERS.advertise {
-            true => Error::BadPeerUrls { value, reason },
-            false => Error::BadClientUrls { value, reason },
+        if names.advertise == PEERS.advertise {
+            Error::BadPeerUrls { value, reason }
+        } else {
+            Error::BadClientUrls { value, reason }
         }
     })?;
     // Peer TLS is always loaded, because dialing may need it even if the listeners are plaintext.

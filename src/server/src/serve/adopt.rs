@@ -43,9 +43,11 @@ pub(super) async fn adopt(
     dialer: &PeerDialer,
 ) -> anyhow::Result<Identity> {
     let etcd = etcd_files::etcd_data_dir(config);
-    let (source, max_learners) = (etcd.clone(), config.settings.max_learners.cast_unsigned());
+    let source = etcd.clone();
+    let max_learners = config.settings.max_learners.cast_unsigned();
     let membership = off_thread(move || source.membership(max_learners)).await?;
-    let (identity, dir) = (membership.identity, data_dir.member());
+    let identity = membership.identity;
+    let dir = data_dir.member();
     let own =
         Claim { member: identity.member.0, last: membership.last, stand: AdoptionVote::Undecided };
     let claim = watch::Sender::new(etcd_files::load_claim(dir)?.unwrap_or(own));
@@ -101,14 +103,14 @@ async fn elect(
     let urls: Vec<PeerUrl> = urls.iter().filter_map(|url| url.parse().ok()).collect();
     let mut last_log = Instant::now();
     loop {
-        let fetch =
-            |url| fetch_claim(&*dialer.network, dialer.tls.as_ref(), (identity.cluster, url));
+        let fetch = |url| fetch_claim(&*dialer.network, dialer.tls.as_ref(), identity.cluster, url);
         let claims: Vec<Claim> =
             join_all(urls.iter().map(fetch)).await.into_iter().flatten().collect();
         let own = *claim.borrow();
-        let next = match config.settings.force_new_cluster {
-            true => Action::Import,
-            false => selection::next(own, &claims, &voters),
+        let next = if config.settings.force_new_cluster {
+            Action::Import
+        } else {
+            selection::next(own, &claims, &voters)
         };
         let vote = match next {
             Action::Copy => return Ok(false),
@@ -145,7 +147,8 @@ async fn import(
     etcd: EtcdDataDir,
     membership: &Membership,
 ) -> anyhow::Result<()> {
-    let (state, members) = (data_dir.state(), membership.members.clone());
+    let state = data_dir.state();
+    let members = membership.members.clone();
     let voters = members.iter().filter(|m| !m.is_learner).map(|m| MemberId(m.id));
     let spec = ClusterSpec {
         cluster: membership.identity.cluster,

@@ -61,7 +61,8 @@ async fn from_registry(registry: &Registry, config: &Config) -> anyhow::Result<I
     let id = ids::member_id(&urls.collect::<Vec<_>>(), &own.token, None);
     let joined = async { DiscoveryClient::new(registry, id, own.to_string())?.join().await }.await;
     let members = joined.map_err(|error| anyhow!("failed to join discovery cluster ({error})"))?;
-    let (state, token) = (own.state, own.token.clone());
+    let state = own.state;
+    let token = own.token.clone();
     InitialCluster::parse(&members, state, token)
         .map_err(|_| anyhow!("failed to join discovery cluster (discovery: invalid peer URL)"))
 }

@@ -55,7 +55,8 @@ pub(super) fn handle_stop(cause: ExitReason, member: &Server, config: &Config) -
         }
         ExitReason::Recovering(recovery) => match member.begin_recovery(recovery) {
             Ok(()) => {
-                let (cluster_id, revision) = (ClusterId(recovery.cluster_id), recovery.revision);
+                let cluster_id = ClusterId(recovery.cluster_id);
+                let revision = recovery.revision;
                 warn!(
                     %cluster_id, revision,
                     "forced recovery requested; restarting as a single-member cluster"

@@ -8,7 +8,8 @@ use orrery_tls::{Source, TlsInfo, Trust};
 /// Returns all of the exposure but the state of authentication, which is replicated.
 pub(super) fn of(config: &Config) -> Exposure {
     let is_plain = |listen: &ListenUrl| !listen.url.tls;
-    let (clients, peers) = (files(&config.clients.tls), files(&config.peers.tls));
+    let clients = files(&config.clients.tls);
+    let peers = files(&config.peers.tls);
     let has_ca = |files: &TlsInfo| matches!(files.trust, Trust::File(_));
     Exposure {
         clients_without_tls: config.clients.listen.iter().chain(&config.http.listen).any(is_plain),
@@ -24,7 +25,8 @@ pub(super) fn of(config: &Config) -> Exposure {
 
 /// Returns the TLS settings of the listeners, if both kinds have certificate files.
 pub(super) fn listener_tls(config: &Config) -> Option<ListenerTls> {
-    let (clients, peers) = (files(&config.clients.tls)?, files(&config.peers.tls)?);
+    let clients = files(&config.clients.tls)?;
+    let peers = files(&config.peers.tls)?;
     Some(ListenerTls { clients: clients.clone(), peers: peers.clone() })
 }
 

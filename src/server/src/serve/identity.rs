@@ -80,7 +80,8 @@ pub(super) fn force_new_cluster(
 ) -> Option<ForceNewCluster> {
     let recovery = data_dir.recovery();
     let peer_ur_ls = config.peers.advertise.iter().map(ToString::to_string).collect();
-    let (id, name) = (identity.member.0, config.name.clone());
+    let id = identity.member.0;
+    let name = config.name.clone();
     let member = Some(Member { id, name, peer_ur_ls, ..Member::default() });
     let cluster_id = identity.cluster.0;
     let request = ForceNewCluster { member, cluster_id, recovery, history_id: rand::random() };

@@ -17,7 +17,8 @@ pub(super) fn tasks(config: &Config, node: &Node, dir: &DataDir) -> Vec<BoxFutur
         tasks.push(auto_compaction::run(node.clone(), config.auto_compaction, dir).boxed());
     }
     if let megabytes @ 1.. = config.settings.bootstrap_defrag_threshold_megabytes {
-        let (quota, bytes) = (node.quota.clone(), megabytes.saturating_mul(1 << 20));
+        let quota = node.quota.clone();
+        let bytes = megabytes.saturating_mul(1 << 20);
         tasks.push(async move { quota.defragment_at_start(bytes).await }.boxed());
     }
     tasks

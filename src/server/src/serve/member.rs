@@ -63,7 +63,9 @@ pub(super) struct Server {
 pub(super) async fn start(
     mut config: Config,
     mut data_dir: DataDir,
-    (tls, credentials, admin): (Tls, Credentials, admin::Options),
+    tls: Tls,
+    credentials: Credentials,
+    admin: admin::Options,
     threads: Threads,
 ) -> anyhow::Result<Server> {
     let listeners = tls.clients.iter().chain(tls.peers.iter().map(|peers| &peers.server));
@@ -74,19 +76,22 @@ pub(super) async fn start(
         && data_dir.identity().is_none()
         && auto_rejoin::should_join(&config)
     {
-        let (client_tls, backup) = (client_tls.clone(), admin.backup.as_ref());
+        let client_tls = client_tls.clone();
+        let backup = admin.backup.as_ref();
         let waiting = Waiting { config: &config, members, dialer: &dialer, client_tls, backup };
         Box::pin(waiting.bootstrap_or_join(&mut data_dir)).await?;
     }
     let ports = Ports::bind(&config).await?;
-    match data_dir.identity().is_some() || adopt::is_adopted(data_dir.path()) || admin.can_join {
-        true => discovery::warn_ignored(&config),
-        false => discovery::discover(&mut config).await?,
+    if data_dir.identity().is_some() || adopt::is_adopted(data_dir.path()) || admin.can_join {
+        discovery::warn_ignored(&config)
+    } else {
+        discovery::discover(&mut config).await?
     }
     let bootstrap = identify(&config, &data_dir, &dialer).await?;
     data_dir.bind(bootstrap.identity)?;
     let options = options(&config, &data_dir, bootstrap, dialer.clone(), threads)?;
-    let (is_intact, scratch) = (Arc::new(intact_check(&data_dir)), Some(data_dir.snapshots()));
+    let is_intact = Arc::new(intact_check(&data_dir));
+    let scratch = Some(data_dir.snapshots());
     let start_number = data_dir.record_start().unwrap_or_else(|error| {
         warn!(%error, "failed to persist the start counter");
         0
@@ -96,7 +101,8 @@ pub(super) async fn start(
     data_dir.set_started()?;
     data_dir.finish_recovery()?;
 
-    let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
+    let listeners = TaskTracker::new();
+    let shutdown = CancellationToken::new();
     let node = &member.node;
     let mut registry = Registry::default();
     let counters = grpc::Metrics::register(&mut registry, config.http.metrics);
@@ -300,13 +306,15 @@ fn options(
 fn log_files(config: &Config, data_dir: &DataDir) -> anyhow::Result<Arc<dyn FileSystem>> {
     let files = PinnedFs::new(&log_options(data_dir));
     let files = files.with_context(|| data_dir.log().display().to_string())?;
-    let files: Arc<dyn FileSystem> = match config.settings.unsafe_no_fsync {
-        true => Arc::new(orrery_raft_log::NoSyncFs(files)),
-        false => Arc::new(files),
+    let files: Arc<dyn FileSystem> = if config.settings.unsafe_no_fsync {
+        Arc::new(orrery_raft_log::NoSyncFs(files))
+    } else {
+        Arc::new(files)
     };
-    Ok(match config.settings.unsafe_disk_faults {
-        true => Arc::new(StallFs::new(files, data_dir.path()).context("--unsafe-disk-faults")?),
-        false => files,
+    Ok(if config.settings.unsafe_disk_faults {
+        Arc::new(StallFs::new(files, data_dir.path()).context("--unsafe-disk-faults")?)
+    } else {
+        files
     })
 }
 
@@ -328,10 +336,8 @@ fn advertised(
     data_dir: &DataDir,
 ) -> Result<AdvertisedUrls, orrery_data_dir::Error> {
     let strings = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
-    let urls: Vec<String> = match config.peer_urls_are_set {
-        true => strings(&config.peers.advertise),
-        false => Vec::new(),
-    };
+    let urls: Vec<String> =
+        if config.peer_urls_are_set { strings(&config.peers.advertise) } else { Vec::new() };
     let meta = data_dir.identity_file();
     let changed = meta.has_moved(&urls)?;
     let others = config.initial.members.iter().filter(|(name, _)| *name != config.name);

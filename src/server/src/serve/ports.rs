@@ -100,7 +100,8 @@ impl Ports {
         for port in self.bound {
             let services = port.services(clients, tls.as_ref());
             let services = ServiceSet { must_wait: must_wait.clone(), ..services };
-            let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
+            let limiter = self.limiter.clone();
+            let shutdown = shutdown.clone();
             listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));
         }
     }
@@ -108,7 +109,8 @@ impl Ports {
     /// Serves `router` to HTTP/1.1 GET requests, and nothing else, until `shutdown` is cancelled.
     pub(super) fn serve_probes(
         self,
-        (config, router): (&Config, &Router),
+        config: &Config,
+        router: &Router,
         tls: Option<ServerTls>,
         listeners: &TaskTracker,
         shutdown: &CancellationToken,
@@ -130,7 +132,8 @@ impl Ports {
                 secure: tls.clone().zip(service(true)),
                 ..ServiceSet::default()
             };
-            let (limiter, shutdown) = (self.limiter.clone(), shutdown.clone());
+            let limiter = self.limiter.clone();
+            let shutdown = shutdown.clone();
             listeners.spawn(http::serve(port.listener, services, config, limiter, shutdown));
         }
     }

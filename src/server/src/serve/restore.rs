@@ -57,11 +57,12 @@ pub(super) async fn plan(
         );
     }
     let store = stores.source.or(stores.own).context("a restore needs --backup-to")?;
-    let (history, all) =
-        (History::select_latest(store, history).await?, History::all(store).await?);
+    let history = History::select_latest(store, history).await?;
+    let all = History::all(store).await?;
     // The flag may be left over from the restore that created the child.
     if let Some(child) = all.iter().find(|child| point.is_none() && child.replaces(&history)) {
-        let ([old, new], end) = ([&history, child].map(|h| h.identity.name()), history.newest);
+        let [old, new] = [&history, child].map(|h| h.identity.name());
+        let end = history.newest;
         bail!(
             "history {old} was replaced by {new}; choose with --restore-history={new}, or set \
              --restore={} to omit the writes since then",

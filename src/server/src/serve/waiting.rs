@@ -54,7 +54,8 @@ impl Waiting<'_> {
             {
                 Outcome::IdRemoved => data_dir.renew_incarnation()?,
                 Outcome::Start(identity, members) => {
-                    let (cluster, member) = (identity.cluster, identity.member);
+                    let cluster = identity.cluster;
+                    let member = identity.member;
                     info!(%cluster, %member, initial_members = members.len(), "found the cluster");
                     return Ok(data_dir.finish_bootstrap(identity, members)?);
                 }
@@ -82,7 +83,8 @@ impl Waiting<'_> {
     }
 
     async fn member(&self, id: MemberId) -> anyhow::Result<WaitingMember<'_>> {
-        let (network, mut listeners) = (&*self.dialer.network, Vec::new());
+        let network = &*self.dialer.network;
+        let mut listeners = Vec::new();
         // A wildcard listener takes only the remaining addresses of its port.
         let mut urls: Vec<_> = self.config.peers.listen.iter().collect();
         urls.sort_by_key(|listen| listen.is_wildcard());
@@ -92,7 +94,8 @@ impl Waiting<'_> {
             let context = || format!("--listen-peer-urls={url}: cannot listen");
             listeners.push((bound.with_context(context)?, url.tls));
         }
-        let (tls, request) = (self.dialer.tls.as_ref(), auto_rejoin::request(self.config, id)?);
+        let tls = self.dialer.tls.as_ref();
+        let request = auto_rejoin::request(self.config, id)?;
         Ok(WaitingMember { network, tls, listeners, request, seed: rand::random() })
     }
 }
@@ -105,9 +108,11 @@ pub(super) async fn serve_probes<T>(
     reason: watch::Receiver<String>,
     work: impl Future<Output = T>,
 ) -> anyhow::Result<T> {
-    let (listeners, shutdown) = (TaskTracker::new(), CancellationToken::new());
-    let (ports, router) = (Ports::bind(config).await?, orrery_web::waiting_router(reason.clone()));
-    ports.serve_probes((config, &router), tls, &listeners, &shutdown);
+    let listeners = TaskTracker::new();
+    let shutdown = CancellationToken::new();
+    let ports = Ports::bind(config).await?;
+    let router = orrery_web::waiting_router(reason.clone());
+    ports.serve_probes(config, &router, tls, &listeners, &shutdown);
     let guard = shutdown.drop_guard();
     let result = tokio::select! {
         biased;

@@ -76,8 +76,8 @@ impl Watchdog {
             listen(SignalKind::terminate(), "SIGTERM")?,
             listen(SignalKind::interrupt(), "SIGINT")?,
         );
-        let ((phase, phases), (first, signal)) =
-            (watch::channel(Phase::Files), watch::channel(None));
+        let (phase, phases) = watch::channel(Phase::Files);
+        let (first, signal) = watch::channel(None);
         thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
             mask.thread_unblock().expect("the mask is valid");
             let reason = runtime.block_on(wait_for_forced_exit(signals, &first, phases.clone()));

@@ -34,7 +34,7 @@ impl Machine {
 
     fn count(&self) -> LimitUsage {
         let rev = self.machine.revision();
-        prefix_quota::count((&self.storage.snapshot(), rev), &nested_limits(), Default::default())
+        prefix_quota::count(&self.storage.snapshot(), rev, &nested_limits(), Default::default())
             .unwrap()
     }
 

@@ -215,7 +215,8 @@ impl ExpiryQueue {
     pub fn checkpoints(
         &self,
         now: Instant,
-        (cadence, extension): (Cadence, Duration),
+        cadence: Cadence,
+        extension: Duration,
     ) -> impl Iterator<Item = (LeaseId, i64)> + '_ {
         self.timers.values().filter_map(move |timer| {
             let left = timer.deadline.saturating_duration_since(now);

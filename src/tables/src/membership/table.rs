@@ -143,9 +143,10 @@ pub fn put_format(batch: &mut Batch<'_>, format: Format) {
 /// Replaces the list of wanted members. An empty list has no row.
 pub fn put_wanted(batch: &mut Batch<'_>, wanted: &WantedSet) {
     let key = MetaKey::WantedMembers.key();
-    match wanted.names.is_empty() {
-        true => batch.delete(Table::Meta, &key),
-        false => batch.put(Table::Meta, &key, wanted.encode_to_vec()),
+    if wanted.names.is_empty() {
+        batch.delete(Table::Meta, &key)
+    } else {
+        batch.put(Table::Meta, &key, wanted.encode_to_vec())
     }
 }
 
@@ -184,9 +185,10 @@ pub fn put(batch: &mut Batch<'_>, row: &MemberRow) {
 
 /// Stores a member's labels.
 pub fn put_labels(batch: &mut Batch<'_>, id: MemberId, labels: &Labels) {
-    match *labels == Labels::default() {
-        true => batch.delete(Table::MemberLabels, &member_key(id)),
-        false => batch.put(Table::MemberLabels, &member_key(id), labels.encode_to_vec()),
+    if *labels == Labels::default() {
+        batch.delete(Table::MemberLabels, &member_key(id))
+    } else {
+        batch.put(Table::MemberLabels, &member_key(id), labels.encode_to_vec())
     }
 }
 

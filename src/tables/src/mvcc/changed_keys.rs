@@ -61,7 +61,8 @@ impl View {
     /// Fails if the revision is not readable.
     pub fn latest_changes(
         &self,
-        (range, revision): (&KeyRange, i64),
+        range: &KeyRange,
+        revision: i64,
         limit: usize,
         mut visit: impl FnMut(KeyValue) -> Result<(), orrery_storage::Error>,
     ) -> Result<(Revision, Option<Bytes>), Error> {

@@ -97,7 +97,7 @@ impl Compactor {
         let mut sweep = sweep.unwrap_or_else(|| Sweep::new(snapshot, round));
         let mut batch = snapshot.batch();
         let removed = match sweep.kept() {
-            Some(kept) => remove(snapshot, &mut batch, (&mut round, kept), revisions)?,
+            Some(kept) => remove(snapshot, &mut batch, &mut round, kept, revisions)?,
             None => sweep.advance(snapshot, &mut batch, revisions * SWEPT_PER_REVISION)?,
         };
         batch.put(Table::Meta, &MetaKey::Compaction.key(), round.encode());
@@ -149,7 +149,8 @@ fn next_round(done: Revision, target: Revision) -> CompactionRow {
 fn remove(
     snapshot: &Snapshot,
     batch: &mut Batch<'_>,
-    (round, kept): (&mut CompactionRow, &[SubRevision]),
+    round: &mut CompactionRow,
+    kept: &[SubRevision],
     revisions: usize,
 ) -> Result<u64, Error> {
     let mut removed = 0;

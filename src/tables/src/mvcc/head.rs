@@ -56,9 +56,10 @@ impl Head {
             return Err(Error::Compacted(self.compact_rev.unwrap_or(Revision::EMPTY_STORE)));
         }
         let revision = Revision::from_wire(revision).unwrap_or(Revision::ZERO);
-        match revision > self.revision {
-            true => Err(Error::FutureRevision(self.revision)),
-            false => Ok(revision),
+        if revision > self.revision {
+            Err(Error::FutureRevision(self.revision))
+        } else {
+            Ok(revision)
         }
     }
 }

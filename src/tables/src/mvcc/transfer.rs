@@ -92,15 +92,16 @@ pub fn put(
 pub fn put_decoded(batch: &mut Batch<'_>, raw: RawVersion<'_>, kv: &KeyValue) {
     let RawVersion { rev, tombstone, message } = raw;
     let lease = LeaseId::from_wire(kv.lease);
-    let version = match tombstone {
-        true => VersionRow::Tombstone { sub: rev.sub },
-        false => VersionRow::Put {
+    let version = if tombstone {
+        VersionRow::Tombstone { sub: rev.sub }
+    } else {
+        VersionRow::Put {
             sub: rev.sub,
             // etcd records a revision bump as an empty row.
             create_revision: Revision::from_wire(kv.create_revision).unwrap_or(rev.main),
             version: kv.version,
             lease,
-        },
+        }
     };
     let version_key = tables::version_key(&tables::escape(&kv.key), rev.main);
     batch.put(Table::Versions, &version_key, version.encode());

@@ -71,7 +71,8 @@ impl<Point: Clone + Ord, Id: Copy + Ord> IntervalTree<Point, Id> {
 
 fn add<Point: Clone + Ord, Id: Ord>(link: &mut Link<Point, Id>, span: Span<Point, Id>) -> bool {
     let Some(node) = link else {
-        let (max_end, children) = (span.end.clone(), [None, None]);
+        let max_end = span.end.clone();
+        let children = [None, None];
         *link = Some(Box::new(Node { span, max_end, height: 1, children }));
         return true;
     };

@@ -127,7 +127,8 @@ pub(super) fn render(response: &WatchResponse) -> String {
     }
     for event in &response.events {
         let kv = event.kv.as_ref().unwrap();
-        let (key, value) = (text(&kv.key), text(&kv.value));
+        let key = text(&kv.key);
+        let value = text(&kv.value);
         line += &match kv.version {
             0 => format!(" -{key}/{}", kv.mod_revision),
             _ => format!(" +{key}={value}/{}", kv.mod_revision),

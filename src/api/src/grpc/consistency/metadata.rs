@@ -48,7 +48,10 @@ impl ConsistencyHeaders {
     /// # Errors
     /// Fails if a value is invalid or two values conflict.
     pub(super) fn parse(headers: &HeaderMap) -> Result<ConsistencyHeaders, ConsistencyError> {
-        let (mut named, mut token, mut time, mut revisions) = (None, None, None, None);
+        let mut named = None;
+        let mut token = None;
+        let mut time = None;
+        let mut revisions = None;
         for (name, value) in headers {
             match name.as_str() {
                 LEVEL => once(LEVEL, &mut named, level(LEVEL, value)?)?,

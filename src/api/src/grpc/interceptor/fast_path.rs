@@ -116,8 +116,10 @@ impl FastPath {
 
     #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
     fn dispatch(&self, index: usize, parts: Parts, message: Bytes) -> Attempt<Parts> {
-        let (kv, settings) = (self.kv.clone(), &self.interceptor.settings);
-        let (name, call) = (method::ALL[index].name, (index, parts));
+        let kv = self.kv.clone();
+        let settings = &self.interceptor.settings;
+        let name = method::ALL[index].name;
+        let call = (index, parts);
         match name {
             _ if message.len() > settings.message_bytes_max() => Err(call.1),
             "Range" => self.serve(call, message, |req| async move { kv.range(req).await }),
@@ -135,7 +137,8 @@ impl FastPath {
     #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
     fn serve<Q, A, F>(
         &self,
-        (index, mut parts): (usize, Parts),
+        index: usize,
+        mut parts: Parts,
         message: Bytes,
         service: impl FnOnce(tonic::Request<Q>) -> F,
     ) -> Attempt<Parts>
@@ -176,13 +179,15 @@ struct PeekedBody<B> {
 
 impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> PeekedBody<B> {
     fn new(mut body: B) -> PeekedBody<B> {
-        let (mut frames, mut bytes) = (VecDeque::new(), 0);
+        let mut frames = VecDeque::new();
+        let mut bytes = 0;
         // A no-op waker suffices: the next reader registers its own.
         let mut cx = Context::from_waker(Waker::noop());
         while !body.is_end_stream() {
-            let polled = match bytes < BYTES_MAX {
-                true => Pin::new(&mut body).poll_frame(&mut cx),
-                false => Poll::Pending,
+            let polled = if bytes < BYTES_MAX {
+                Pin::new(&mut body).poll_frame(&mut cx)
+            } else {
+                Poll::Pending
             };
             let Poll::Ready(frame) = polled else { return PeekedBody { frames, rest: Some(body) } };
             let Some(frame) = frame else { break };

@@ -116,7 +116,8 @@ pub(super) fn read_txn(
     view: View,
     request: &TxnRequest,
 ) -> Result<PagedRead<TxnResponse>, mvcc::Error> {
-    let (mut deferred, mut bytes) = (Vec::new(), 0);
+    let mut deferred = Vec::new();
+    let mut bytes = 0;
     let response = view.keys().txn_with(request, &mut |range| {
         // In-process callers read at most two keys, and cannot receive deferred ones.
         let may_hold = deferred.len() < 2 || bytes < orrery_memory::target() / TXN_DIVISOR;
@@ -327,7 +328,8 @@ pub(super) fn reserve(held: usize, page: usize) -> Result<Reservation, mvcc::Err
 
 impl PartQueue {
     fn new(parts: VecDeque<Part>, views: OpenView) -> Result<PartQueue, orrery_requests::Error> {
-        let (mut held, mut page) = (0, 0);
+        let mut held = 0;
+        let mut page = 0;
         for part in &parts {
             match part {
                 Part::Bytes(bytes) => held += bytes.len(),

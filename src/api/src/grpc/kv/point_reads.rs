@@ -51,7 +51,8 @@ impl Default for PointReads {
 
 impl PointReads {
     fn with_probe(has_read_disk: fn() -> bool) -> PointReads {
-        let (origin, permits) = (Instant::now(), Arc::new(Semaphore::new(OFFLOADED_MAX)));
+        let origin = Instant::now();
+        let permits = Arc::new(Semaphore::new(OFFLOADED_MAX));
         PointReads(Arc::new(Inner { origin, resume_micros: 0.into(), permits, has_read_disk }))
     }
 

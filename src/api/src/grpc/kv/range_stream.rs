@@ -70,9 +70,10 @@ impl Chunks {
             }
             let kvs = take_chunk(&mut chunks.keys, chunk_bytes);
             let is_last = chunks.keys.peek().is_none() && chunks.pages.is_done();
-            let (rest, chunks) = match is_last {
-                true => (RangeResponse { header, ..chunks.pages.summary() }, None),
-                false => (RangeResponse::default(), Some(chunks)),
+            let (rest, chunks) = if is_last {
+                (RangeResponse { header, ..chunks.pages.summary() }, None)
+            } else {
+                (RangeResponse::default(), Some(chunks))
             };
             let range_response = Some(RangeResponse { kvs, ..rest });
             Ok::<_, Status>(Some((RangeStreamResponse { range_response }, (chunks, views))))

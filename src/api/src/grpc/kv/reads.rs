@@ -32,7 +32,8 @@ impl Kv {
         request: Request<RangeRequest>,
     ) -> RpcResult<RangeResponse> {
         let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
-        let (creds, range) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let range = request.into_inner();
         if !required.is_local() {
             self.readiness.require_full_service()?;
         }
@@ -55,7 +56,8 @@ impl Kv {
         request: Request<RangeRequest>,
     ) -> RpcResult<RangeStream> {
         let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
-        let (creds, range) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let range = request.into_inner();
         validate::range_stream(&range)?;
         if self.router.side(&range)? == Side::Source {
             return Box::pin(self.source_range_stream(&creds, range)).await;
@@ -78,7 +80,8 @@ impl Kv {
         serializable: bool,
     ) -> RpcResult<TxnResponse> {
         let required = self.policy.for_read(&request, serializable).await?;
-        let (creds, txn) = (credentials::extract(&request), request.into_inner());
+        let creds = credentials::extract(&request);
+        let txn = request.into_inner();
         if self.router.side(&txn)? == Side::Source {
             return Box::pin(self.source_txn(&creds, txn)).await;
         }
@@ -182,7 +185,8 @@ fn record_read<T>(
     kind: RequestKind,
     required: &ReadRequirement,
 ) -> impl FnOnce(Option<&Result<T, Status>>) + use<T> {
-    let (start, level) = (Instant::now(), required.level);
+    let start = Instant::now();
+    let level = required.level;
     move |read| {
         let is_ok = read.is_some_and(Result::is_ok);
         METRICS.reads.record(level, is_ok);

@@ -98,7 +98,8 @@ impl Reads {
 impl Kv {
     /// Reserves memory for the results of `reads` and their encoding, unless they are small.
     pub(super) async fn reserve(&self, reads: Reads) -> Result<Option<Reservation>, Status> {
-        let (keys, limit) = (reads.keys_max(), orrery_memory::response_bytes_max());
+        let keys = reads.keys_max();
+        let limit = orrery_memory::response_bytes_max();
         let small = limit / SMALL_DIVISOR;
         if keys <= SMALL_KEYS || keys.saturating_mul(self.settings.max_request_bytes) <= small {
             return Ok(None);

@@ -63,7 +63,8 @@ fn batches(
 ) -> impl Stream<Item = impl Iterator<Item = Result<Renewal, Status>>> {
     let mut requests = requests.fuse();
     stream::poll_fn(move |context| {
-        let (mut batch, mut error) = (Batch::default(), None);
+        let mut batch = Batch::default();
+        let mut error = None;
         for _ in 0..BATCH_MAX {
             match requests.poll_next_unpin(context) {
                 Poll::Ready(Some(Ok(request))) => batch.add(request.id),

@@ -40,7 +40,8 @@ impl SplitStream {
     /// Returns `None` if this cluster owns all keys.
     pub(super) fn new(router: &RequestRouter) -> Option<Box<Self>> {
         router.has_prefix().then(|| {
-            let (router, watchers) = (router.clone(), BTreeMap::new());
+            let router = router.clone();
+            let watchers = BTreeMap::new();
             let split =
                 Self { router, watchers, next_id: FIRST_ID, upstream: None, create_pending: false };
             Box::new(split)

@@ -155,7 +155,8 @@ impl<'a> Field<'a> {
         let name = if has_value && index == 0 { Some(Literal::parse(block)?) } else { None };
         let value = if has_value { Some(Literal::parse(block)?) } else { None };
         let consumed = |from: &'a [u8]| &from[..from.len() - block.len()];
-        let (encoded, strings) = (consumed(start), consumed(after_index));
+        let encoded = consumed(start);
+        let strings = consumed(after_index);
         Some(Field { kind, index, name, value, encoded, strings })
     }
 }

@@ -25,7 +25,9 @@ const CHARACTERS: [&[u8]; 13] = [
 pub(super) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(encoded.len() * 2);
     // The current code so far, its length in bits, and the first code of that length.
-    let (mut code, mut length, mut first) = (0_usize, 0, 0);
+    let mut code = 0_usize;
+    let mut length = 0;
+    let mut first = 0;
     for bit in encoded.iter().flat_map(|byte| (0..8).rev().map(move |i| byte >> i & 1)) {
         let characters = CHARACTERS.get(length)?;
         code = code << 1 | usize::from(bit);

@@ -26,9 +26,10 @@ impl Placement {
         while advice.wait_for(Option::is_some).await.is_ok() {
             sleep(DRAIN).await;
             let Some(step_down) = advice.borrow().clone() else { continue };
-            retry = match self.follow(&step_down).await {
-                true => Duration::ZERO,
-                false => (retry * 2).max(raft.timing().heartbeat).min(RETRY_MAX),
+            retry = if self.follow(&step_down).await {
+                Duration::ZERO
+            } else {
+                (retry * 2).max(raft.timing().heartbeat).min(RETRY_MAX)
             };
             sleep(retry).await;
         }

@@ -49,7 +49,8 @@ pub(super) fn format_list(list: &MemberList) -> String {
 
 /// Decides what the member with the offer `own` does after a round.
 pub(super) fn decide(own: &Offer, answers: &[Answer]) -> Decision {
-    let (mut urls, mut clusters) = (Vec::new(), BTreeSet::new());
+    let mut urls = Vec::new();
+    let mut clusters = BTreeSet::new();
     for (url, state) in answers.iter().filter_map(|answer| answer.state.as_ref().ok()) {
         let PeerState::Running { cluster, members, is_bootstrapping } = state else { continue };
         if members.iter().any(|member| member.id == own.id) {
@@ -78,12 +79,13 @@ pub(super) fn decide(own: &Offer, answers: &[Answer]) -> Decision {
     let (offers, reasons): (Vec<_>, Vec<_>) =
         offers.map(|answer| offer(own, answer)).partition(Result::is_ok);
     let reasons: Vec<String> = reasons.into_iter().filter_map(Result::err).collect();
-    match reasons.is_empty() {
-        true => Decision::AllEmpty(offers.into_iter().flatten().collect()),
-        false => Decision::Wait(format!(
+    if reasons.is_empty() {
+        Decision::AllEmpty(offers.into_iter().flatten().collect())
+    } else {
+        Decision::Wait(format!(
             "cannot bootstrap until all listed members are empty: {}",
             reasons.join("; ")
-        )),
+        ))
     }
 }
 

@@ -82,7 +82,7 @@ fn step(req: &JoinRequest, members: &Members, health: &ClusterHealth) -> Result<
     let others = || members.rows.iter().filter(|row| row.member.id != joiner.0);
     let former: Vec<&MemberRow> =
         others().filter(|row| shares_url(row) || row.member.name == req.name).collect();
-    let blocked = former.iter().find_map(|row| blocker(req, members, health, (row, &former)));
+    let blocked = former.iter().find_map(|row| blocker(req, members, health, row, &former));
     if let Some(reason) = blocked {
         return reject(reason, former[0]);
     }
@@ -124,9 +124,11 @@ fn blocker(
     req: &JoinRequest,
     members: &Members,
     health: &ClusterHealth,
-    (row, all): (&MemberRow, &[&MemberRow]),
+    row: &MemberRow,
+    all: &[&MemberRow],
 ) -> Option<String> {
-    let (id, name) = (MemberId(row.member.id), &row.member.name);
+    let id = MemberId(row.member.id);
+    let name = &row.member.name;
     let is_another = |other: &&MemberRow| {
         !name.is_empty() && !["", name.as_str()].contains(&other.member.name.as_str())
     };

@@ -93,7 +93,8 @@ impl JoinCoordinator {
 
     /// Removes unwanted members while this member is the leader. Runs until Raft stops.
     pub(crate) async fn remove_unwanted(&self) {
-        let (mut members, mut last_reason) = (self.ctx.members.clone(), String::new());
+        let mut members = self.ctx.members.clone();
+        let mut last_reason = String::new();
         while members.wait_for(|members| rules::unwanted(members).next().is_some()).await.is_ok()
             && !self.ctx.raft.is_stopped()
         {
@@ -109,7 +110,8 @@ impl JoinCoordinator {
     }
 
     async fn shrink_step(&self) -> Result<(), String> {
-        let (state, raft) = (self.state.lock().await, &self.ctx.raft);
+        let state = self.state.lock().await;
+        let raft = &self.ctx.raft;
         let members = self.members_as_leader().await.map_err(|error| error.to_string())?;
         match rules::next(&members, &self.health(&members, &state), raft.id())? {
             Step::Wait => Ok(()),

@@ -124,7 +124,8 @@ impl Key {
                 Err(error) => Err(Error::Read { path: path.clone(), error }),
             }
         };
-        let (private, public) = (read(&files.private_key)?, read(&files.public_key)?);
+        let private = read(&files.private_key)?;
+        let public = read(&files.public_key)?;
         let (verify, kind) = match method.family {
             Family::Hmac(algorithm) => {
                 let (_, secret) = private.ok_or(Error::MissingKey)?;

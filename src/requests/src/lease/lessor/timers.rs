@@ -120,7 +120,7 @@ impl Timers {
             return Vec::new();
         }
         let checkpoints: Vec<_> =
-            self.queue.checkpoints(now, (self.cadence, self.next_extension)).take(max).collect();
+            self.queue.checkpoints(now, self.cadence, self.next_extension).take(max).collect();
         if checkpoints.len() < max {
             self.scanned = now;
         }

@@ -43,7 +43,8 @@ impl UnappliedRevokes {
     pub(super) async fn read_to(&mut self, raft: &Raft, committed: u64) -> io::Result<()> {
         self.advance(raft.applied().index());
         while self.scanned < committed {
-            let (raft, range) = (raft.clone(), self.scanned + 1..committed + 1);
+            let raft = raft.clone();
+            let range = self.scanned + 1..committed + 1;
             let (last, hits) = off_thread(move || read(&raft, range)).await?;
             self.add(last, &hits);
         }

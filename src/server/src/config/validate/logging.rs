@@ -68,9 +68,12 @@ fn rotation(raw: &RawConfig, outputs: &[String]) -> Result<Rotation, Error> {
         return Err(Error::RotationWithoutOneFile);
     }
     let parsed = serde_json::from_str::<Value>(raw.text("log-rotation-config-json"));
-    let value = parsed.map_err(|error| match error.is_eof() {
-        true => Error::RotationNotJson("unexpected end of JSON input".to_owned()),
-        false => Error::RotationNotJson(error.to_string()),
+    let value = parsed.map_err(|error| {
+        if error.is_eof() {
+            Error::RotationNotJson("unexpected end of JSON input".to_owned())
+        } else {
+            Error::RotationNotJson(error.to_string())
+        }
     })?;
     let fields = match value {
         Value::Object(fields) => fields,

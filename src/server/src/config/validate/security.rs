@@ -56,7 +56,9 @@ pub(crate) fn source(
     is_needed: bool,
     warnings: &mut Vec<Warning>,
 ) -> Result<orrery_tls::Source, Error> {
-    let (flags, automatic, protocol) = (names.tls, raw.bool(names.auto), protocol(raw)?);
+    let flags = names.tls;
+    let automatic = raw.bool(names.auto);
+    let protocol = protocol(raw)?;
     let years = if automatic { validity_years(raw)? } else { 0 };
     if !is_needed {
         return Ok(orrery_tls::Source::None);
@@ -150,8 +152,10 @@ fn validity_years(raw: &RawConfig) -> Result<u32, Error> {
 }
 
 fn allowed(raw: &RawConfig, names: &ListenerFlags) -> Result<orrery_tls::AllowList, Error> {
-    let (by_name, by_host) = (raw.list(names.allowed_names), raw.list(names.allowed_hosts));
-    let (flag, by_uri) = (names.allowed_uris, raw.list(names.allowed_uris));
+    let by_name = raw.list(names.allowed_names);
+    let by_host = raw.list(names.allowed_hosts);
+    let flag = names.allowed_uris;
+    let by_uri = raw.list(names.allowed_uris);
     if !by_uri.is_empty() {
         let others = [(names.allowed_names, &by_name), (names.allowed_hosts, &by_host)];
         if let Some((other, _)) = others.into_iter().find(|(_, list)| !list.is_empty()) {
@@ -192,7 +196,8 @@ pub(crate) fn protocol(raw: &RawConfig) -> Result<orrery_tls::Protocol, Error> {
 }
 
 fn versions(raw: &RawConfig) -> Result<orrery_tls::Versions, Error> {
-    let (min, max) = (raw.text("tls-min-version"), raw.text("tls-max-version"));
+    let min = raw.text("tls-min-version");
+    let max = raw.text("tls-max-version");
     for version in [min, max] {
         if !matches!(version, "" | "TLS1.2" | "TLS1.3") {
             return Err(Error::UnknownTlsVersion(version.to_owned()));

@@ -97,7 +97,8 @@ impl SafeInput {
 
 /// Pads every comma that may follow a tag.
 fn with_gaps(text: &str) -> String {
-    let (mut spaced, mut may_be_tag) = (String::with_capacity(text.len() + 1), false);
+    let mut spaced = String::with_capacity(text.len() + 1);
+    let mut may_be_tag = false;
     for c in text.chars() {
         match c {
             ',' if may_be_tag => {
@@ -145,7 +146,8 @@ impl TreeBuilder {
             | EventData::DocumentStart { .. }
             | EventData::DocumentEnd { .. } => return Ok(()),
         };
-        let (index, is_open) = (self.nodes.len(), matches!(node, Node::List(_) | Node::Map(_)));
+        let index = self.nodes.len();
+        let is_open = matches!(node, Node::List(_) | Node::Map(_));
         self.nodes.push(node);
         self.attach(index);
         if let Some(anchor) = anchor {

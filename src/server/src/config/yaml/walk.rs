@@ -15,7 +15,8 @@ enum Step {
 /// or a value that JSON cannot express.
 pub(super) fn check(document: &Document) -> Result<(), Error> {
     let invalid = |reason: String| Err(Error::NotYaml(reason));
-    let (mut count, mut aliases) = (Count { total: 1, by_alias: 0 }, HashSet::new());
+    let mut count = Count { total: 1, by_alias: 0 };
+    let mut aliases = HashSet::new();
     let mut steps = vec![Step::Enter(0)];
     while let Some(step) = steps.pop() {
         let index = match step {

@@ -98,12 +98,13 @@ pub(super) fn rollback_command(config: &Config, membership: &Membership) -> Stri
     let own = own.cloned().unwrap_or_default();
     let endpoint = config.clients.advertise.first().map(ToString::to_string).unwrap_or_default();
     let etcdctl = format!("etcdctl --endpoints={}", quoted(&endpoint));
-    let downgrade = match membership.needs_downgrade {
-        true => format!(
+    let downgrade = if membership.needs_downgrade {
+        format!(
             "{etcdctl} downgrade enable 3.6 && until {etcdctl} endpoint status -w json | \
              grep -q storageVersion...3.6; do sleep 1; done && "
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     };
     format!(
         "{downgrade}{etcdctl} snapshot save {file} && etcdutl snapshot restore {file} \

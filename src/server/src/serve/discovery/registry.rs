@@ -103,7 +103,8 @@ impl<'a> DiscoveryClient<'a> {
         self.check_cluster().await?;
         let register = |kv: Client, this: &DiscoveryClient<'_>| kv.put(&this.own_key, &this.member);
         self.retry("register member itself", register).await;
-        let (member_key, member_info) = (&self.own_key, &self.member);
+        let member_key = &self.own_key;
+        let member_info = &self.member;
         info!(member_key, member_info, "register member itself successfully");
         let (mut peers, cluster_size, revision) = self.check_cluster().await?;
         let found_peers = peers.len();
@@ -242,7 +243,8 @@ impl Client {
     }
 
     fn put(mut self, key: &str, value: &str) -> impl Future<Output = Result<(), Status>> + use<> {
-        let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
+        let key = Bytes::from(key.to_owned());
+        let value = Bytes::from(value.to_owned());
         async move {
             let put = PutRequest { key, value, ..Default::default() };
             self.kv.put(with_token(put, self.token.as_ref())).await.map(drop)
@@ -268,8 +270,10 @@ fn prefix_end(prefix: &str) -> Bytes {
 }
 
 fn add_peer(peers: &mut PeerList, kv: &KeyValue) {
-    let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
-    let (member_key, member_info) = (key.trim(), value.trim());
+    let key = String::from_utf8_lossy(&kv.key);
+    let value = String::from_utf8_lossy(&kv.value);
+    let member_key = key.trim();
+    let member_info = value.trim();
     match peers.add(member_key, member_info, kv.create_revision) {
         Ok(()) => info!(member_key, member_info, "found peer from discovery service"),
         Err(error) => warn!(member_key, member_info, "{error}"),

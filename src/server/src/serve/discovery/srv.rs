@@ -113,9 +113,10 @@ impl Lookup<'_> {
         port: u16,
     ) -> Result<String, String> {
         let sockets = resolve(self.resolver, host, port).await.map_err(|err| err.to_string())?;
-        let url = match host.contains(':') {
-            true => format!("{scheme}://[{host}]:{port}"),
-            false => format!("{scheme}://{host}:{port}"),
+        let url = if host.contains(':') {
+            format!("{scheme}://[{host}]:{port}")
+        } else {
+            format!("{scheme}://{host}:{port}")
         };
         let Some((_, tls)) = self.own.iter().find(|(own, _)| sockets.contains(own)) else {
             let name = self.unnamed;

@@ -90,7 +90,7 @@ const EXTENSION: Duration = Duration::from_millis(200);
 
 /// Returns the checkpoints due `after` seconds from `start`.
 fn pending(queue: &ExpiryQueue, start: Instant, after: f64, cadence: Cadence) -> Vec<(i64, i64)> {
-    let checkpoints = queue.checkpoints(start + SECOND.mul_f64(after), (cadence, EXTENSION));
+    let checkpoints = queue.checkpoints(start + SECOND.mul_f64(after), cadence, EXTENSION);
     checkpoints.map(|(id, left)| (id.get(), left)).collect()
 }
 

@@ -81,9 +81,10 @@ pub(super) fn next(
         return Ok(Step::Remove(first));
     }
     let successors = successors(members, health)?;
-    match unwanted(members).any(|id| id == leader) {
-        true => Ok(Step::TransferLeadership(successors)),
-        false => Ok(Step::Remove(first)),
+    if unwanted(members).any(|id| id == leader) {
+        Ok(Step::TransferLeadership(successors))
+    } else {
+        Ok(Step::Remove(first))
     }
 }
 
@@ -101,9 +102,10 @@ fn successors(members: &Members, health: &ClusterHealth) -> Result<Vec<MemberId>
     }
     let successors: Vec<MemberId> =
         up.into_iter().filter(|id| members.is_data_voter(*id)).collect();
-    match successors.is_empty() {
-        true => Err("no wanted member is a reachable voter that stores keys".to_owned()),
-        false => Ok(successors),
+    if successors.is_empty() {
+        Err("no wanted member is a reachable voter that stores keys".to_owned())
+    } else {
+        Ok(successors)
     }
 }
 
