@@ -1,6 +1,6 @@
-//! Source lints that the compiler does not enforce: layering, size limits, file names, and where
-//! clocks, gRPC statuses and environment variables may be used. See ARCHITECTURE.md for the
-//! reasons.
+//! Source lints that neither the compiler nor clippy can express: the layers within a crate, file
+//! names, and where clocks, gRPC statuses and environment variables may be used. ARCHITECTURE.md has
+//! the reasons.
 
 use std::{
     fs,
@@ -12,9 +12,10 @@ mod layers;
 
 /// Modules that must produce identical state on every member.
 const DETERMINISTIC: &[&str] =
-    &["src/base/types", "src/base/region", "src/store", "src/state_machine"];
+    &["src/types", "src/region-policy", "src/tables", "src/state-machine"];
 /// Leader-only files in those modules, which may read the clock.
-const NOT_REPLICATED: &[&str] = &["src/store/lease/expiry.rs", "src/store/lease/expiry/tests.rs"];
+const NOT_REPLICATED: &[&str] =
+    &["src/tables/src/lease/expiry.rs", "src/tables/src/lease/expiry/tests.rs"];
 /// Sources of nondeterminism.
 const NONDETERMINISTIC: &[&str] =
     &["Instant::now", "SystemTime", "rand::", "tokio::", "env::", "HashMap", "HashSet"];
@@ -23,27 +24,23 @@ const NONDETERMINISTIC: &[&str] =
 const RESTRICTED: &[(&str, &[&str], &str)] = &[
     (
         "env::",
-        &["src/cli/config", "src/base/tool", "src/encrypted_fs/build.rs"],
-        "only `config` and `tool` read the environment",
+        &["src/server/src/config", "src/cli", "src/encrypted-fs/build.rs", "src/proto/build"],
+        "only `config` and `cli` read the environment",
     ),
     (
         "stdout()",
         &[
-            "src/base/tool",
-            "src/base/telemetry",
-            "src/audit/stdout_copy",
-            "src/tools/status",
-            "src/tools/support_bundle",
+            "src/cli",
+            "src/telemetry",
+            "src/audit/src/stdout_copy",
+            "src/commands/src/status",
+            "src/commands/src/support_bundle",
         ],
-        "use `tool::print`, which escapes control sequences",
+        "use `orrery_cli::print`, which escapes control sequences",
     ),
-    ("std::eprint", &[], "use the macros of `base`, which escape control sequences"),
+    ("std::eprint", &[], "use the macros of `orrery_cli`, which escape control sequences"),
     ("super::super", &[], "use a `crate::` path"),
-    ("#[allow(", &[], "use `#[expect(..., reason = \"...\")]` instead"),
-    (".unwrap()", &[], "outside tests, return the error or use `expect` with a reason"),
     ("FIXME", &[], "fix it, or open an issue"),
-    ("dbg!", &[], "remove before committing"),
-    ("todo!", &[], "remove before committing"),
 ];
 
 /// Constructors of a gRPC status.
@@ -70,17 +67,14 @@ const STATUS_CONSTRUCTORS: &[&str] = &[
     "from_error",
 ];
 const STATUS_FILES: [&str; 3] =
-    ["src/api/grpc/status.rs", "src/node/error/status.rs", "src/base/proto/server.rs"];
+    ["src/api/src/grpc/status.rs", "src/requests/src/error/status.rs", "src/proto/src/server.rs"];
 /// `member::Status` is unrelated: it is the member's own status.
 const OTHER_STATUS: &str = "src/member";
 
-const BANNED_NAMES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc", "mod"];
+const BANNED_NAMES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc"];
 /// Type names, in lower case, that are metaphors or name no subject. See CONTRIBUTING.md.
 const BANNED_TYPES: &str = "passage doubt fate road watchman whereabouts makings undialled \
     pictures reception shared parts told known found asked said heard trouble way door care";
-const FILE_LINES_MAX: usize = 500;
-const FUNCTION_LINES_MAX: usize = 70;
-const LINE_COLUMNS_MAX: usize = 100;
 
 #[test]
 fn source_tree_is_tidy() {
@@ -101,9 +95,6 @@ fn check(path: &Path, text: &str) -> Vec<String> {
     if !text.starts_with("//!") {
         errors.add(0, "missing module doc comment (`//! ...`)".into());
     }
-    if text.lines().count() > FILE_LINES_MAX {
-        errors.add(0, format!("over {FILE_LINES_MAX} lines; split the file"));
-    }
     for (pos, name) in ["struct ", "enum ", "trait "].iter().flat_map(|k| segments_after(text, k)) {
         if BANNED_TYPES.split(' ').any(|banned| name.eq_ignore_ascii_case(banned)) {
             errors.add(pos, format!("`{name}`: name the type by its standard term"));
@@ -111,15 +102,13 @@ fn check(path: &Path, text: &str) -> Vec<String> {
     }
     if is_under(path, &["src", "tests/processes", "tests/pure", "tests/simulation"]) {
         for pos in occurrences(text, "SKIPPED") {
-            errors.add(pos, "nextest hides this output; use `testkit::machine::skip`".into());
+            errors
+                .add(pos, "nextest hides this output; use `orrery_testkit::machine::skip`".into());
         }
     }
-    check_lines(text, &mut errors);
-    check_functions(text, &mut errors);
     // Tests come last in a file and are exempt from the remaining rules.
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
     if path.starts_with("src") && !is_tests(path) {
-        check_layers(code, &mut errors);
         check_order(code, &mut errors);
         check_patterns(code, &mut errors);
     }
@@ -143,7 +132,7 @@ fn is_tests(path: &Path) -> bool {
 
 /// Returns the file that declares the modules in `dir`.
 fn module_file(dir: &Path) -> PathBuf {
-    if dir.join("Cargo.toml").exists() { dir.join("lib.rs") } else { dir.with_extension("rs") }
+    if dir.ends_with("src") { dir.join("lib.rs") } else { dir.with_extension("rs") }
 }
 
 struct Violations<'a> {
@@ -160,75 +149,8 @@ impl Violations<'_> {
 
     /// Returns the top-level module that the file belongs to.
     fn module(&self) -> String {
-        let first = self.path.components().nth(2).map(|part| part.as_os_str().to_string_lossy());
+        let first = self.path.components().nth(3).map(|part| part.as_os_str().to_string_lossy());
         first.unwrap_or_default().trim_end_matches(".rs").to_owned()
-    }
-}
-
-fn check_lines(text: &str, errors: &mut Violations<'_>) {
-    let mut pos = 0;
-    for line in text.lines() {
-        // String literals are exempt, so that expected messages can stay on one line.
-        let has_string = line.contains('"');
-        if line.chars().count() > LINE_COLUMNS_MAX && !has_string {
-            errors.add(pos, format!("over {LINE_COLUMNS_MAX} columns"));
-        }
-        pos += line.len() + 1;
-    }
-}
-
-/// Measures each function from `fn` to the closing brace that rustfmt puts at the same indentation.
-fn check_functions(text: &str, errors: &mut Violations<'_>) {
-    let lines: Vec<&str> = text.lines().collect();
-    let mut pos = 0;
-    for (i, line) in lines.iter().enumerate() {
-        let indent = &line[..line.len() - line.trim_start().len()];
-        if starts_function(line.trim_start()) {
-            let end = format!("{indent}}}");
-            let length = lines[i..].iter().position(|line| *line == end);
-            // A declaration without a body has no closing brace of its own.
-            let is_declaration = lines[i..]
-                .iter()
-                .take_while(|line| !line.ends_with('{'))
-                .any(|line| line.ends_with(';'));
-            if !is_declaration && length.is_some_and(|length| length + 1 > FUNCTION_LINES_MAX) {
-                errors.add(pos, format!("a function over {FUNCTION_LINES_MAX} lines"));
-            }
-        }
-        pos += line.len() + 1;
-    }
-}
-
-fn starts_function(line: &str) -> bool {
-    let mut rest = line;
-    loop {
-        let qualifiers = ["pub(crate) ", "pub(super) ", "pub ", "const ", "async ", "unsafe "];
-        match qualifiers.iter().find_map(|word| rest.strip_prefix(word)) {
-            Some(after) => rest = after,
-            None => return rest.starts_with("fn "),
-        }
-    }
-}
-
-fn check_layers(code: &str, errors: &mut Violations<'_>) {
-    let crates = [("src/base", layers::BASE), ("src/store", layers::STORE)];
-    let Some((_, layers)) = crates.iter().find(|(dir, _)| errors.path.starts_with(dir)) else {
-        return;
-    };
-    let module = errors.module();
-    let layer = |target: &str| layers.iter().find(|(name, _)| *name == target);
-    let Some((_, allowed)) = layer(&module) else {
-        if module != "lib" {
-            errors.add(0, format!("`{module}` has no layer: add it to layers.rs"));
-        }
-        return;
-    };
-    for (pos, target) in segments_after(code, "crate::") {
-        let is_allowed = target == module || allowed.split(' ').any(|name| name == target);
-        // Only modules have layers; macros do not.
-        if layer(target).is_some() && !is_allowed {
-            errors.add(pos, format!("`{module}` may not import `{target}`"));
-        }
     }
 }
 
@@ -236,17 +158,19 @@ fn check_order(code: &str, errors: &mut Violations<'_>) {
     let is_own = |name: &str| errors.path.starts_with(format!("src/{name}"));
     let Some((name, order)) = layers::ORDERED.iter().find(|(name, _)| is_own(name)) else { return };
     let layer = |target: &str| order.split(' ').position(|name| name == target);
+    let is_flat = *name == layers::FLAT;
     let module = errors.module();
     let Some(own) = layer(&module) else { return };
-    let root = fs::read_to_string(format!("src/{name}/lib.rs")).unwrap();
+    let root = fs::read_to_string(format!("src/{name}/src/lib.rs")).unwrap();
     let mut names = segments_after(code, "crate::");
-    if errors.path.components().count() == 3 {
+    if errors.path.components().count() == 4 {
         names.extend(segments_after(code, "super::"));
     }
     for (pos, name) in names {
         let target = exporter(&root, name).unwrap_or(name);
-        if layer(target).is_some_and(|other| other > own) {
-            errors.add(pos, format!("`{module}` is below `{target}`, and may not import it"));
+        let is_forbidden = |other| other > own || is_flat && other != own;
+        if layer(target).is_some_and(is_forbidden) {
+            errors.add(pos, format!("`{module}` may not import `{target}`"));
         }
     }
 }
@@ -260,7 +184,7 @@ fn exporter<'a>(code: &'a str, name: &str) -> Option<&'a str> {
 
 fn check_patterns(code: &str, errors: &mut Violations<'_>) {
     let path = errors.path.clone();
-    let is_server = !is_under(&path, &["src/base", "src/tools"]);
+    let is_server = !is_under(&path, &["src/concurrency", "src/commands", "src/local-cluster"]);
     if is_under(&path, DETERMINISTIC) && !is_under(&path, NOT_REPLICATED) {
         for word in NONDETERMINISTIC {
             for pos in occurrences(code, word) {
@@ -278,8 +202,10 @@ fn check_patterns(code: &str, errors: &mut Violations<'_>) {
     for pos in occurrences(code, "tokio::").into_iter().filter(|_| is_server) {
         let names = code[pos..].split([';', '(', '!']).next().unwrap_or_default();
         if names.contains("sync::") && !occurrences(names, "watch").is_empty() {
-            errors
-                .add(pos, "nested reads of tokio's watch deadlock; use `base::sync::watch`".into());
+            errors.add(
+                pos,
+                "nested reads of tokio's watch deadlock; use `orrery_concurrency::watch`".into(),
+            );
         }
     }
     if !is_under(&path, &STATUS_FILES) && !path.starts_with(OTHER_STATUS) {

@@ -15,9 +15,9 @@ const EXEMPT: [(&str, &str); 6] = [
     ("member-unwanted", "the advice is to wait; `cluster::wanted_members` shows the removal"),
 ];
 
-/// Returns the variants of `health::Code` as they are serialized.
+/// Returns the variants of `orrery_diagnosis::Code` as they are serialized.
 fn codes() -> BTreeSet<String> {
-    let source = fs::read_to_string("src/base/health/code.rs").unwrap();
+    let source = fs::read_to_string("src/diagnosis/src/code.rs").unwrap();
     let variants = source.lines().filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
     let letter = |c: char| if c.is_uppercase() { format!("-{c}") } else { c.to_string() };
     variants.map(|name| String::from_iter(name.chars().map(letter))[1..].to_lowercase()).collect()

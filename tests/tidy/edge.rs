@@ -41,7 +41,7 @@ fn every_http_route_is_admitted_or_declared_public() {
     let mut routes = BTreeSet::new();
     for_each_file("src", |file, code| {
         // Its routes are the gRPC methods.
-        if file == "api/grpc.rs" {
+        if file == "api/src/grpc.rs" {
             return;
         }
         for call in [".route(", ".route_service(", ".nest(", ".nest_service("] {
@@ -55,22 +55,22 @@ fn every_http_route_is_admitted_or_declared_public() {
 #[test]
 fn services_propose_only_with_permit() {
     let mut callers = Vec::new();
-    for dir in ["src/api/grpc", "src/api/http", "src/web"] {
+    for dir in ["src/api", "src/web"] {
         for_each_file(dir, |path, code| {
-            if code.contains("router.propose(") || code.contains(".proposer") {
+            if code.contains("migration.propose(") || code.contains(".proposer") {
                 callers.push(path.display().to_string());
             }
         });
     }
-    assert_eq!(callers, ["metrics.rs"]);
+    assert!(callers.is_empty(), "use `RequestRouter::propose`: {callers:?}");
 }
 
 #[test]
 fn modules_have_no_import_cycle() {
-    assert_acyclic("api/grpc", ("lock", "queue"));
-    assert_acyclic("cli", ("backup", "history"));
-    assert_acyclic("cli/serve", ("member", "identity"));
-    assert_acyclic("cli/config", ("args", "raw"));
+    assert_acyclic("api/src/grpc", ("lock", "queue"));
+    assert_acyclic("commands/src", ("backup", "history"));
+    assert_acyclic("server/src/serve", ("member", "identity"));
+    assert_acyclic("server/src/config", ("args", "raw"));
 }
 
 /// The known import of `to` by `from` proves that the scan finds imports in `dir`.
@@ -82,7 +82,7 @@ fn assert_acyclic(dir: &str, (from, to): (&str, &str)) {
         let module = path.iter().next().unwrap().to_string_lossy().replace(".rs", "");
         let mut names = segments_after(
             code,
-            &format!("{}::", dir.rsplit_once('/').map_or("crate", |(_, name)| name)),
+            &format!("{}::", dir.rsplit_once("/src/").map_or("crate", |(_, name)| name)),
         );
         if path.iter().count() == 1 {
             names.extend(segments_after(code, "super::"));

@@ -77,10 +77,12 @@ impl IdentityFile {
     }
 
     fn write(&self, meta: &Metadata, state: &State) -> Result<(), Error> {
-        let format = match meta.witness {
-            _ if state.format > Format::FIRST => state.format.to_wire(),
-            true => WITNESS_FORMAT,
-            false => MEMBER_FORMAT,
+        let format = if state.format > Format::FIRST {
+            state.format.to_wire()
+        } else if meta.witness {
+            WITNESS_FORMAT
+        } else {
+            MEMBER_FORMAT
         };
         let advertised = state.advertised.clone();
         write(&member_dir(&self.path), &Metadata { format, advertised, ..meta.clone() })

@@ -37,7 +37,7 @@ pub(crate) fn openraft_config(
         quorum_loss_probe_interval: None,
         // A restarted leader must win an election again before it leads.
         enable_leader_restore: Some(false),
-        // Snapshots are triggered by entry count and size in `node/log_retention.rs`.
+        // Snapshots are triggered by entry count and size in `log_retention.rs` of `member`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: settings.snapshot_catchup_entries,
         // The log is deleted in whole segments, so purging entry by entry would be wasted work.

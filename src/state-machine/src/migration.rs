@@ -115,11 +115,13 @@ impl Replicated for StageSet {
         let State { batch, head, rules, standby, index, .. } = state;
         let local = head.revision.get();
         let is_rollback = standby.stage() == Stage::FencedBack;
-        let caught_up = match standby.prefix.is_empty() {
-            true => self.revision == local,
+        let caught_up = if standby.prefix.is_empty() {
+            self.revision == local
+        } else if is_rollback {
             // The source's revision keeps advancing with writes outside the prefix.
-            false if is_rollback => self.revision >= local,
-            false => self.revision <= local,
+            self.revision >= local
+        } else {
+            self.revision <= local
         };
         let in_sync = caught_up && standby.divergence.is_empty() && standby.copy.is_none();
         let (is_allowed, changes_owner) = match (standby.stage(), self.to()) {

@@ -90,13 +90,13 @@ impl Redirection {
         let awaits_no_leader = has_token && require_leader::is_required(headers);
         let renewals_need_apply = is_new && (has_token || !self.status.has_caught_up());
         let must_end = move |state: &HealthState| {
-            let is_affected = match state.has_leader {
+            let is_affected = if !state.has_leader {
+                !awaits_no_leader
+            } else if kind == RedirectKind::Watch {
                 // For a client with one endpoint, late events are better than none.
-                true if kind == RedirectKind::Watch => {
-                    !has_token || state.condition != Condition::Behind
-                }
-                true => renewals_need_apply,
-                false => !awaits_no_leader,
+                !has_token || state.condition != Condition::Behind
+            } else {
+                renewals_need_apply
             };
             state.service == Service::Redirect && is_affected
         };

@@ -139,12 +139,14 @@ impl MigrationSupervisor {
         if let Some(task) = self.sync_task(&report.name) {
             let progress = task.progress.borrow();
             let rev = progress.polls.back().map_or(report.revision, |(_, rev)| *rev);
-            out.lag = match stage.is_following() {
-                true => rev.max(report.revision) - head,
-                false if task.has_prefix() => 0,
-                false => head - progress.reverse.synced.unwrap_or(rev),
-            }
-            .max(0);
+            let lag = if stage.is_following() {
+                rev.max(report.revision) - head
+            } else if task.has_prefix() {
+                0
+            } else {
+                head - progress.reverse.synced.unwrap_or(rev)
+            };
+            out.lag = lag.max(0);
             (out.compared_revision, out.compared_at) = progress.compared;
             out.received_bytes = progress.copy.received_bytes;
             out.copied_bytes = progress.copy.copied_bytes;

@@ -46,14 +46,16 @@ impl Priority {
 }
 
 pub(super) fn for_range(range: &RangeRequest) -> Priority {
-    match range.range_end.is_empty() {
-        _ if range.encoded_len() > SMALL_BYTES => Priority::Normal,
-        true if range.key == "health" || range.key.ends_with(b"/health") => Priority::Heartbeat,
-        true => for_key(&range.key, true),
-        // A lookup of a lock's owner, or of the caller's predecessor in its queue.
-        false if range.limit == 1 && range.sort_target() == SortTarget::Create => Priority::Lock,
-        false => Priority::Normal,
+    if range.encoded_len() > SMALL_BYTES {
+        return Priority::Normal;
     }
+    if range.range_end.is_empty() {
+        let is_health_check = range.key == "health" || range.key.ends_with(b"/health");
+        return if is_health_check { Priority::Heartbeat } else { for_key(&range.key, true) };
+    }
+    // A lookup of a lock's owner, or of the caller's predecessor in its queue.
+    let is_lock = range.limit == 1 && range.sort_target() == SortTarget::Create;
+    if is_lock { Priority::Lock } else { Priority::Normal }
 }
 
 pub(super) fn for_put(put: &PutRequest) -> Priority {

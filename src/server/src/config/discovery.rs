@@ -146,11 +146,8 @@ const FLAGS: orrery_tls::DialFlags = orrery_tls::DialFlags {
 /// Parses `http://host:port`, `https://host:port` or `host:port`.
 fn endpoint(text: &str, tls: bool) -> Result<Endpoint, Error> {
     let text = text.trim();
-    let url = match text.contains("://") {
-        true => text.to_owned(),
-        false if tls => format!("https://{text}"),
-        false => format!("http://{text}"),
-    };
+    let scheme = if tls { "https" } else { "http" };
+    let url = if text.contains("://") { text.to_owned() } else { format!("{scheme}://{text}") };
     let invalid = |reason: String| Error::BadValue {
         setting: "--discovery-endpoints".to_owned(),
         value: text.to_owned(),

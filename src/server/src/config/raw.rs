@@ -181,10 +181,12 @@ impl RawConfig {
     /// Returns the items of a list flag. An empty value has none.
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let text = self.text(name);
-        match self.file.is_some() && self.is_set(name) {
-            true => text.split_terminator(LIST_TERMINATOR).map(str::to_owned).collect(),
-            false if text.is_empty() => Vec::new(),
-            false => text.split(',').map(str::to_owned).collect(),
+        if self.file.is_some() && self.is_set(name) {
+            text.split_terminator(LIST_TERMINATOR).map(str::to_owned).collect()
+        } else if text.is_empty() {
+            Vec::new()
+        } else {
+            text.split(',').map(str::to_owned).collect()
         }
     }
 

@@ -118,10 +118,12 @@ pub fn recommend_timing(
     }
     let is_measured = received().any(|report| report.configured.is_none());
     let is_complete = distances.len() == reports.len();
-    let delay = match is_measured {
-        true if is_complete && target.election * 2 < current.election => FAULT_COOLDOWN,
-        true => COOLDOWN,
-        false => Duration::ZERO,
+    let delay = if !is_measured {
+        Duration::ZERO
+    } else if is_complete && target.election * 2 < current.election {
+        FAULT_COOLDOWN
+    } else {
+        COOLDOWN
     };
     Retune::Decrease(limit_decrease(current, target), delay)
 }
@@ -138,10 +140,12 @@ fn timing_for_rtt(current: Timing, rtt: Duration) -> Timing {
     };
     let min = step(&fits);
     let padded = step(&with_margin);
-    match rank(min) > rank(current) {
-        true => min,
-        false if rank(padded) < rank(current) => padded,
-        false => current,
+    if rank(min) > rank(current) {
+        min
+    } else if rank(padded) < rank(current) {
+        padded
+    } else {
+        current
     }
 }
 

@@ -215,12 +215,13 @@ fn replaceable_in_zone(
 fn remove(old: MemberId, members: &Members, health: &ClusterHealth) -> Result<Step, String> {
     let rest = health.voters.iter().filter(|id| **id != old);
     let reachable = rest.clone().filter(|id| !health.down.contains_key(id)).count();
-    match members.is_voter(old) {
-        true if reachable * 2 <= rest.count() => {
-            Err("the remaining reachable voters would have no quorum".to_owned())
-        }
-        true if !health.may_replace => Err(TOO_SOON.to_owned()),
-        true | false => Ok(Step::Remove(old)),
+    let is_voter = members.is_voter(old);
+    if is_voter && reachable * 2 <= rest.count() {
+        Err("the remaining reachable voters would have no quorum".to_owned())
+    } else if is_voter && !health.may_replace {
+        Err(TOO_SOON.to_owned())
+    } else {
+        Ok(Step::Remove(old))
     }
 }
 

@@ -102,10 +102,12 @@ fn float(text: &str) -> Option<String> {
     let number: f64 = text.parse().ok()?;
     let abs = number.abs();
     // Go uses exponent notation outside this range.
-    let json = match abs == 0.0 || (1e-6..1e21).contains(&abs) {
-        true => number.to_string(),
-        false if abs < 1.0 => format!("{number:e}"),
-        false => format!("{number:e}").replace('e', "e+"),
+    let json = if abs == 0.0 || (1e-6..1e21).contains(&abs) {
+        number.to_string()
+    } else if abs < 1.0 {
+        format!("{number:e}")
+    } else {
+        format!("{number:e}").replace('e', "e+")
     };
     abs.is_finite().then_some(json)
 }
