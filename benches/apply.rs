@@ -1,6 +1,8 @@
 //! Benchmarks applying committed entries to an on-disk store: puts of new and existing keys, and
 //! compare-and-swap txns.
 
+#![expect(clippy::unwrap_used, reason = "a benchmark")]
+
 #[path = "stored/commands.rs"]
 mod commands;
 #[path = "stored/cpu_time.rs"]

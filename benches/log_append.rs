@@ -1,5 +1,7 @@
 //! Benchmarks durable Raft log appends on a real disk.
 
+#![expect(clippy::unwrap_used, reason = "a benchmark")]
+
 use std::{sync::mpsc, thread};
 
 use bytes::Bytes;

@@ -1,5 +1,7 @@
 //! Benchmarks gets, ranges and counts, opening a new view per read as a request does.
 
+#![expect(clippy::unwrap_used, reason = "a benchmark")]
+
 #[path = "stored/commands.rs"]
 mod commands;
 #[path = "stored/cpu_time.rs"]

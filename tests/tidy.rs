@@ -24,7 +24,7 @@ const NONDETERMINISTIC: &[&str] =
 const RESTRICTED: &[(&str, &[&str], &str)] = &[
     (
         "env::",
-        &["src/server/src/config", "src/cli", "src/encrypted-fs/build.rs", "src/proto/build"],
+        &["src/server/src/config", "src/cli", "src/encrypted-fs/build.rs", "src/proto/codegen"],
         "only `config` and `cli` read the environment",
     ),
     (
@@ -184,7 +184,8 @@ fn exporter<'a>(code: &'a str, name: &str) -> Option<&'a str> {
 
 fn check_patterns(code: &str, errors: &mut Violations<'_>) {
     let path = errors.path.clone();
-    let is_server = !is_under(&path, &["src/concurrency", "src/commands", "src/local-cluster"]);
+    let is_server =
+        !is_under(&path, &["src/concurrency", "src/tls", "src/commands", "src/local-cluster"]);
     if is_under(&path, DETERMINISTIC) && !is_under(&path, NOT_REPLICATED) {
         for word in NONDETERMINISTIC {
             for pos in occurrences(code, word) {

@@ -1,5 +1,7 @@
 //! CLI tests. Actual runs require root and are covered by `make jepsen-smoke`.
 
+#![expect(clippy::unwrap_used, reason = "only tests use this")]
+
 use std::process::{Command, Output};
 
 fn jepsen(args: &[&str]) -> Output {

@@ -1,6 +1,8 @@
 //! Reference model of the key space. It keeps a full map per revision, which is slow but obviously
 //! correct. Tests compare the real store against it.
 
+#![expect(clippy::unwrap_used, reason = "only tests use this")]
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

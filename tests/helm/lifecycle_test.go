@@ -99,7 +99,7 @@ func TestUpgradeFromThePreviousRelease(t *testing.T) {
 	for i := range 3 {
 		peers = append(peers, fmt.Sprintf("%s-%d=https://%[1]s-%[2]d.%[1]s-headless.upgrade.svc.cluster.local:2380", name, i))
 	}
-	r.deploy("--wait", "--set=image.tag=0.1.0-previous,membershipJobs.enabled=false",
+	r.deploy("--wait", "--set=image.tag=0.3.0-previous,membershipJobs.enabled=false",
 		fmt.Sprintf(`--set-json=extraArgs=["--initial-cluster=%s"]`, strings.Join(peers, ",")))
 	w := r.startWriter(r.credentials("client"))
 	w.step("install the previous release", 3, func() {})

@@ -35,8 +35,8 @@ func TestEveryCommandThatReportsPrintsOneJSONValue(t *testing.T) {
 		return strings.Contains(listed, " to 3")
 	})
 	for _, it := range [][2]string{
-		{"version", `"etcdVersion"`}, {"cluster list", "["}, {"region list", "eastus"}, {"upgrade check", `"ready":true`},
-		{"throughput set -f - --limit z --max-bytes 2GiB --observe false", `"bytes":2147483648`},
+		{"version", `"etcdVersion"`}, {"migrate list", "["}, {"region list", "eastus"}, {"upgrade check", `"ready":true`},
+		{"rate-limit set -f - --limit z --max-bytes 2GiB --observe false", `"bytes":2147483648`},
 		{"backup list", `"revision":3`}, {"backup status", `"errors":[]`}, {"backup verify", `"verified":true`},
 		{"backup restore --data-dir d", `"dataDir":"d"`}, {"backup restore --dry-run", `"dryRun":true`},
 		{"history a --since 1d", `"version":1`}, {"history b", `"versions":[]`}, {"diff --from 2 --prefix a", `"change":"changed"`},
@@ -58,7 +58,7 @@ func TestPasswordsAreReadFromFilesAndInputAndNeverShown(t *testing.T) {
 	for _, line := range []string{"user add root:" + secret, "user grant-role root root", "auth enable"} {
 		etcdctl(t, w.Endpoints(), "", strings.Fields(line)...)
 	}
-	file, show := filepath.Join(t.TempDir(), "password"), "throughput show --user root --endpoints "+w.Endpoints()[0]
+	file, show := filepath.Join(t.TempDir(), "password"), "rate-limit show --user root --endpoints "+w.Endpoints()[0]
 	check(t, os.WriteFile(file, []byte("\ufeff"+secret+"\r\n"), 0o600))
 	for line, input := range map[string]string{show: secret + "\n", show + " --password-file " + file: ""} {
 		output, errors := runTool(t, line, input)
@@ -67,8 +67,8 @@ func TestPasswordsAreReadFromFilesAndInputAndNeverShown(t *testing.T) {
 	port := must(members.Reserve())
 	defer port.Close()
 	shown := page(t, w.Endpoints()[0]+"/debug/vars") + page(t, w.Endpoints()[0]+"/debug/pprof/cmdline") + finalLog(w.Members[0])
-	for _, line := range []string{"help undo", "cluster connect --help", "snapshot save -h", "backup list", "history a", "history a --pasword=" + secret,
-		"cluster list", "region list", "throughput show", "upgrade check", "backup status", "snapshot save f",
+	for _, line := range []string{"help undo", "migrate connect --help", "snapshot save -h", "backup list", "history a", "history a --pasword=" + secret,
+		"migrate list", "region list", "rate-limit show", "upgrade check", "backup status", "snapshot save f",
 		"snapshot save f --endpoints " + port.Address() + ",http://a:" + secret + "@" + port.Address()} {
 		output, errors := runTool(t, line, "", "ETCDCTL_USER=root:"+secret, "ORRERY_SOURCE_PASSWORD="+secret,
 			"ETCD_BACKUP_TO=s3://id:"+secret+"@bucket", "ETCDCTL_ENDPOINTS=http://a:"+secret+"@"+port.Address())
@@ -84,7 +84,7 @@ func TestAnUnknownServerCertificateIsAcceptedOnlyOnRequest(t *testing.T) {
 	t.Parallel()
 	s := startSecure(t, orrery(t), "--bcrypt-cost=4")
 	root := must(s.authority.Issue("root"))
-	show := "throughput show --endpoints " + s.Endpoints()[0] + " --cert " + root.Certificate + " --key " + root.Key
+	show := "rate-limit show --endpoints " + s.Endpoints()[0] + " --cert " + root.Certificate + " --key " + root.Key
 	for _, it := range [][3]string{
 		{"", "", "UnknownIssuer"}, {" --insecure-skip-tls-verify=false", "true", "UnknownIssuer"},
 		{" --insecure-skip-tls-verify", "", "no budgets"}, {"", "true", "no budgets"},

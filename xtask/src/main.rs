@@ -20,7 +20,7 @@ use crate::task::{Task, task};
 
 // It only selects features, which cargo would report as unused.
 #[cfg(test)]
-use workspace_hack as _;
+use orrery_workspace_hack as _;
 
 /// All tasks, by subject.
 const GROUPS: &[(&str, &[Task])] = &[

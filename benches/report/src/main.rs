@@ -22,7 +22,7 @@ use orrery_testkit::results::{self, Block, Record};
 
 // It only selects features, which cargo would report as unused.
 #[cfg(test)]
-use workspace_hack as _;
+use orrery_workspace_hack as _;
 
 /// The output of one scenario, and where it was measured.
 type Measurement = Record<Vec<Block>>;

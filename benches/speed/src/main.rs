@@ -30,7 +30,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 // It only selects features, which cargo would report as unused.
 #[cfg(test)]
-use workspace_hack as _;
+use orrery_workspace_hack as _;
 
 /// Timeout for one run of one scenario on one server.
 const RUN_TIMEOUT: Duration = Duration::from_hours(2);

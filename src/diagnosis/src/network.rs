@@ -52,7 +52,7 @@ fn or_from_message(cause: Cause, error: &str) -> Cause {
 
 /// Returns whether no process has responded, so that none may be running.
 fn is_silent(cause: Cause) -> bool {
-    matches!(cause: Cause, Cause::Name | Cause::Refused | Cause::NoResponse)
+    matches!(cause, Cause::Name | Cause::Refused | Cause::NoResponse)
 }
 
 /// Returns the finding's code, what happened, and what to do.

@@ -22,8 +22,6 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::detached;
-
 /// The internal subcommand that runs the supervisor. Not listed in `--help`.
 pub(super) const COMMAND: &str = "kept";
 

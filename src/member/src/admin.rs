@@ -26,7 +26,7 @@ pub use crate::{
 pub use overview::{KeyspaceStats, Overview};
 
 use crate::{
-    admin_rpc::{AdminContext, AdminRpcError, AdminService},
+    admin_rpc::{AdminContext, AdminService},
     backup::{Backup, CHECK_TIMEOUT},
     clock::ClusterClock,
     encryption::Encryption,
@@ -39,8 +39,8 @@ use orrery_concurrency::dependency;
 use orrery_proto::{
     care::{
         AdminPeerReply, AdminPeerRequest, CareStatusRequest, HistoryRequest, HistoryResponse,
-        JoinReply, JoinRequest, KeyVersion, Mark, MemberCare, ResolveRequest, SetMembersRequest,
-        SetMembersResponse, admin_peer_request::Query,
+        JoinReply, JoinRequest, KeyVersion, MemberCare, SetMembersRequest, SetMembersResponse,
+        admin_peer_request::Query,
     },
     mvccpb::KeyValue,
 };
@@ -221,7 +221,7 @@ impl Admin {
     }
 
     fn local_status(&self) -> MemberCare {
-        let AdminContext { identity, name, formats, settings, options, .. } = &*self.ctx;
+        let AdminContext { identity, name, formats, options, .. } = &*self.ctx;
         let snapshot = self.ctx.storage.snapshot();
         let standby = migration::standby(&snapshot).ok().filter(|s| !s.name.is_empty());
         MemberCare {

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::admin_rpc::{AdminContext, AdminRpcError, RPC_TIMEOUT};
+use crate::admin_rpc::{AdminContext, RPC_TIMEOUT};
 use orrery_concurrency::watch;
 use orrery_proto::{
     care::{

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     fn extent(first: u64, count: u32, sequence: u64) -> Extent {
-        Extent { first, count, chain: 0, sequence, offset: 512, size: 64 }
+        Extent { first, count, chain: 0, sequence, offset: 512 + 64 * first, size: 64 }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::RwLock};
 
 use openraft::{ChangeMembers, impls::EmptyNode};
 
-use crate::{ChangeError, Raft, ReadError, matched};
+use crate::{ChangeError, OpenMetrics, Raft, ReadError, matched};
 use orrery_concurrency::watch;
 use orrery_types::MemberId;
 

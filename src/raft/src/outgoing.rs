@@ -453,10 +453,23 @@ mod tests {
         let (leader, timeout) = (watch::channel(None).1, Duration::from_secs(1));
         let options = orrery_raft_log::Options::new("log", 4096, 0);
         let (log, _) = Log::open(Arc::new(FaultyFs::new(1)), options).unwrap();
-        let history =
-            HistoryCheck::new(Default::default(), Default::default(), log.reader(), peers.clone());
-        let shared = (&OutgoingSnapshots::new(1), &tracer, &history);
-        NetworkFactory::new(peers, leader, timeout, shared, LocalReads::for_test()).client(to, lane)
+        let history = HistoryCheck::new(
+            Default::default(),
+            None,
+            Default::default(),
+            log.reader(),
+            peers.clone(),
+        );
+        NetworkFactory::new(
+            peers,
+            leader,
+            timeout,
+            &OutgoingSnapshots::new(1),
+            &tracer,
+            &history,
+            LocalReads::for_test(),
+        )
+        .client(to, lane)
     }
 
     /// openraft backs off inside its request stream, so the client must poll that stream.

@@ -140,9 +140,15 @@ impl Raft {
         let applier = deps.replay()?;
         let applied = applier.applied.clone();
         let tracer = applier.tracer.clone();
-        let position = (applier.machine.position().applied, applied.clone());
+        let position = applier.machine.position().applied;
         let reader = deps.log.reader();
-        let history = HistoryCheck::new(deps.start, position, reader.clone(), deps.peers.clone());
+        let history = HistoryCheck::new(
+            deps.start,
+            position,
+            applied.clone(),
+            reader.clone(),
+            deps.peers.clone(),
+        );
         let (_, membership) = position_to_open(applier.machine.position().clone())?;
         let (participants_tx, participants) = Participants::new(Some(membership.membership()));
         let snapshots = OutgoingSnapshots::new(deps.seed);
@@ -198,8 +204,14 @@ impl Raft {
             append_time: log.append_time.clone(),
             batcher: Default::default(),
         }));
-        let events = (contact.clone(), log.reconfigured.clone());
-        tokio::spawn(leadership::run(deps.id, supervisor, events, (out, participants_tx)));
+        tokio::spawn(leadership::run(
+            deps.id,
+            supervisor,
+            contact.clone(),
+            log.reconfigured.clone(),
+            out,
+            participants_tx,
+        ));
         let incoming = RaftService::new(raft.clone(), contact.clone(), deps.storage, log);
         Ok((raft, incoming, FirstElection::new(contact, deps.timing, !deps.seed)))
     }

@@ -109,8 +109,15 @@ impl InstanceDeps {
         let limit = timing.heartbeat * 5;
         let peers = self.peers.clone();
         let leader = self.leader.clone();
-        let shared = (&self.snapshots, &self.tracer, &self.history);
-        let outgoing = NetworkFactory::new(peers, leader, limit, shared, self.log.reads.clone());
+        let outgoing = NetworkFactory::new(
+            peers,
+            leader,
+            limit,
+            &self.snapshots,
+            &self.tracer,
+            &self.history,
+            self.log.reads.clone(),
+        );
         let built = OpenRaft::build(self.id.0, Arc::new(config), outgoing, log, machine);
         let built = runtime::seeded(self.rng.random(), built).await;
         let raft = built.map_err(|fatal| StartError::Raft(fatal.to_string()))?;

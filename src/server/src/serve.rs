@@ -123,8 +123,14 @@ fn start(
         if quarantine(&keys, CheckDepth::Quick)? {
             continue;
         }
-        let secrets = (credentials.clone(), &jwt_files[..], key_store);
-        let action = run_member(&config, secrets, traces.is_some(), watchdog);
+        let action = run_member(
+            &config,
+            credentials.clone(),
+            &jwt_files,
+            key_store,
+            traces.is_some(),
+            watchdog,
+        );
         let failure = ExitAction::Exit(ExitCode::FAILURE);
         let has_failed = action.as_ref().ok().is_none_or(|action| *action == failure);
         if has_failed && quarantine(&keys, CheckDepth::Full)? {
@@ -184,9 +190,15 @@ fn run_member(
     let threads = Threads::default();
     let mut options = admin::Options { keys, ..auto_rejoin::options(config)? };
     options.key_files.extend_from_slice(jwt_files);
-    let secrets = (tls, credentials, options);
-    let action =
-        runtime.block_on(serve(config.clone(), data_dir, secrets, threads.clone(), watchdog));
+    let action = runtime.block_on(serve(
+        config.clone(),
+        data_dir,
+        tls,
+        credentials,
+        options,
+        threads.clone(),
+        watchdog,
+    ));
     watchdog.enter(Phase::Stopping("background work on the data, log or audit directory"));
     drop(runtime);
     watchdog.enter(Phase::Stopping("the last writes to the data and log disks"));
@@ -241,7 +253,9 @@ fn warn_unsafe_flags(config: &Config) {
 async fn serve(
     config: Config,
     data_dir: DataDir,
-    secrets: (Tls, Credentials, admin::Options),
+    tls: Tls,
+    credentials: Credentials,
+    options: admin::Options,
     threads: Threads,
     watchdog: &Watchdog,
 ) -> Result<ExitAction> {
@@ -252,7 +266,7 @@ async fn serve(
             info!(signal, "received signal while starting");
             return Ok(ExitAction::Exit(ExitCode::SUCCESS));
         }
-        server = member::start(config.clone(), data_dir, secrets, threads) => server?,
+        server = member::start(config.clone(), data_dir, tls, credentials, options, threads) => server?,
     };
     watchdog.enter(Phase::Running);
     let stopped = async {

@@ -310,7 +310,7 @@ impl StateMachine {
                     let apply = || auditing.apply(state, command);
                     let (effects, draft) = metering::measure(meter.as_ref(), apply)?;
                     if let Some(draft) = draft {
-                        auditing.record(&mut batch, draft, (&effects, head.revision));
+                        auditing.record(&mut batch, draft, &effects, head.revision);
                     }
                     effects
                 }

@@ -11,7 +11,7 @@ use std::{fs, path::Path};
 use bytes::Bytes;
 use tempfile::TempDir;
 
-use super::{Error, Format, Import, Location, Position, Rows, Storage, tables::Table};
+use super::{Error, Import, Location, Position, Rows, Storage, tables::Table};
 use orrery_types::LogId;
 
 fn position(index: u64) -> Position {

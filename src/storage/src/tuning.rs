@@ -11,7 +11,7 @@ use rocksdb::{
     DEFAULT_COLUMN_FAMILY_NAME, LruCacheOptions, Options, SliceTransform,
 };
 
-use super::{Format, SizeUnit, column_families::Families, free_bytes, tables};
+use super::{SizeUnit, column_families::Families, free_bytes, tables};
 
 /// Block cache size, including indexes and filters, until a memory budget is set.
 const BLOCK_CACHE_BYTES: usize = 256 << 20;
@@ -198,7 +198,7 @@ mod tests {
     /// cache holds nothing, as when the filters of tens of millions of keys thrash it.
     fn populated_db() -> DB {
         let mut options =
-            Tuning { cache: Cache::new_lru_cache(1), ..Tuning::new(None) }.default_cf(Format::Two);
+            Tuning { cache: Cache::new_lru_cache(1), ..Tuning::new(None) }.default_cf();
         options.create_if_missing(true);
         options.set_env(&Env::mem_env().unwrap());
         let db = DB::open(&options, MEMORY_DIR).unwrap();

@@ -62,7 +62,7 @@ impl MemStore {
     }
 
     pub fn state(&self) -> MutexGuard<'_, MemHistory> {
-        self.0.lock().unwrap()
+        self.0.lock().expect("lock poisoned")
     }
 }
 

@@ -150,15 +150,16 @@ impl Session {
             return self.stream.changed().await;
         };
         tokio::select! {
-            permit = acquire => {
-                self.acquire = None;
-                if let Some(read) = self.stream.next_read() {
-                    let read = self.hub.clone().read(read, permit, self.retained.clone());
-                    self.pending_read = Some(Box::pin(read));
+                    (permit, charge) = acquire => {
+                        self.acquire = None;
+                        if let Some(read) = self.stream.next_read() {
+
+        let read = self.hub.clone().read(read, permit, charge, self.retained.clone());
+                            self.pending_read = Some(Box::pin(read));
+                        }
+                    }
+                    () = self.stream.changed() => (),
                 }
-            }
-            () = self.stream.changed() => (),
-        }
     }
 }
 
@@ -167,10 +168,11 @@ impl WatchHub {
     async fn read(
         self,
         read: HistoryRead,
-        permits: (OwnedSemaphorePermit, RatePermit),
+        permit: OwnedSemaphorePermit,
+        charge: RatePermit,
         retained: Weak<RetainedHistory>,
     ) -> Result<ReadResult, Error> {
-        let (read, mut chunk, charge) = self.clone().read_view(None, read, permits).await?;
+        let (read, mut chunk, charge) = self.clone().read_view(None, read, permit, charge).await?;
         let (Chunk::Compacted { readable_from, .. }, Some(retained)) =
             (&mut chunk, retained.upgrade())
         else {
@@ -184,8 +186,8 @@ impl WatchHub {
             return Ok(ReadResult::History(read, chunk, charge));
         }
         let permit = Arc::clone(&self.inner.read_permits).acquire_owned().await;
-        let permits = (permit.expect("semaphore is never closed"), charge);
-        let (read, chunk, charge) = self.clone().read_view(view, read, permits).await?;
+        let permit = permit.expect("semaphore is never closed");
+        let (read, chunk, charge) = self.clone().read_view(view, read, permit, charge).await?;
         Ok(ReadResult::History(read, chunk, charge))
     }
 

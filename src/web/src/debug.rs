@@ -3,8 +3,6 @@
 //! `/debug/vars` omits Go's memory statistics. `/debug/pprof/` serves process information from the
 //! kernel, and its index points to `perf` for profiling.
 
-use std::{fs, os::unix::ffi::OsStrExt};
-
 use axum::{
     Router,
     extract::State,

@@ -67,7 +67,7 @@ async fn require_root(State(node): State<Node>, request: Request, next: Next) ->
         let message = "This member is a witness, which cannot check logins; ask another one.\n";
         return text(StatusCode::NOT_FOUND, message.to_owned());
     }
-    if let Err(error) = node.router.check_protected() {
+    if let Err(error) = node.router.migration.check_protected() {
         return text(StatusCode::FORBIDDEN, format!("{error}\n"));
     }
     let creds = request_credentials(request.headers(), request.extensions());

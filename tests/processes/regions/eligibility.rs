@@ -72,7 +72,7 @@ pub(crate) async fn wait_passive(cluster: &Cluster, i: usize) {
     let msg = "campaign eligibility changed";
     let is_passive = |log: &str| {
         let last = log.lines().rfind(|line| line.contains(msg));
-        last.is_some_and(|line| line.contains("\"may\":false"))
+        last.is_some_and(|line| line.contains("\"eligible\":false"))
     };
     cluster.wait_log_until(i, "that it does not campaign", is_passive).await;
 }

@@ -54,12 +54,13 @@ fn helm(sh: &Shell) -> anyhow::Result<()> {
 
     // The images stay on this machine, so compressing them well would only take time.
     sh.set_var("GZIP_LEVEL", "1");
-    let (commit, previous) = released(sh, "0.2.0")?;
-    // The second tag is the released chart's default.
+    // Installations of this chart have their keys in other Secrets, which must still be taken over.
+    let (commit, _) = released(sh, "0.2.0")?;
+    let (_, previous) = released(sh, "0.3.0")?;
+    // The previous release also gets that chart's default tag, since only it can run beside this one.
     for (name, server, tags) in [
         ("orrery", server, &[version, "next"][..]),
-        ("released", previous, &["0.2.0"]),
-        ("previous", released(sh, "0.2.0-preview")?.1, &["0.1.0-previous"]),
+        ("previous", previous, &["0.3.0-previous", "0.2.0"]),
     ] {
         let names = Vec::from_iter(tags.iter().map(|tag| format!("localhost/orrery:{tag}")));
         let image = image::server(sh, &arch, &server, &etcdctl, &names)?;

@@ -11,7 +11,7 @@ use orrery_proto::{
     audit::{AuditSet, BlameRequest, BlameResponse},
     capacity::{SetCapacityRequest, SetCapacityResponse},
     care::{
-        CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
+        CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse,
         ResolveRequest, SetMembersRequest, SetMembersResponse, care_server,
     },
     encryption::{RotateKeysRequest, RotateKeysResponse},

@@ -9,6 +9,7 @@ mod point_reads;
 mod range_stream;
 mod read_only;
 mod reads;
+mod request_log;
 mod unmigrated_keys;
 mod write_response;
 
@@ -27,7 +28,7 @@ use crate::grpc::{
     header::Header,
     offload,
     readiness::Readiness,
-    request_log, validate,
+    validate,
 };
 use orrery_member::{Permit, RequestRouter};
 use orrery_proto::etcdserverpb::{

@@ -4,7 +4,7 @@ mod clients;
 
 use std::{sync::Arc, time::Instant};
 
-use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use prometheus_client::metrics::counter::Counter;
 use tonic::Code;
 
 use crate::grpc::method;

@@ -113,8 +113,8 @@ impl watch_server::Watch for Watch {
             }
             Ok(())
         };
-        let triggers = (interval, request.extensions().get::<EndNotice>().cloned());
-        let responses = responses(session, split, request.into_inner(), triggers, fill, admit);
+        let end = request.extensions().get::<EndNotice>().cloned();
+        let responses = responses(session, split, request.into_inner(), interval, end, fill, admit);
         // tonic would encode each response anew for every stream. The hub encodes an event once for
         // all, so the stream for tonic is empty, and the interceptor sends the one in the extension.
         let mut response = Response::new(stream::empty().boxed());

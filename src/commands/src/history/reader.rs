@@ -6,11 +6,10 @@ use clap::Args;
 use tonic::Code;
 
 use crate::{scratch::Scratch, session::Session};
-use orrery_backup::{BackupTimeline, History, HistoryFilter, Restore, RestorePlan};
+use orrery_backup::{BackupTimeline, History, HistoryFilter, Restore};
 use orrery_cli::{
     client::{Connection, rpc_failure},
     failure::{Failure, failed},
-    progress::Progress,
 };
 use orrery_proto::{
     EtcdError,
@@ -18,7 +17,6 @@ use orrery_proto::{
         CareStatusRequest, CareStatusResponse, Coverage, MemberCare, ResolveRequest,
         care_client::CareClient,
     },
-    connect::Stage,
     etcdserverpb::{
         Member, MemberListRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
         cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
@@ -27,8 +25,7 @@ use orrery_proto::{
     mvccpb::KeyValue,
 };
 use orrery_restore::point_in_time::{BackupArgs, Fallback, PointInTime};
-use orrery_storage::{Storage, off_thread};
-use orrery_tables::{migration, mvcc};
+use orrery_tables::mvcc;
 use orrery_types::ClusterId;
 
 // The options that say where states are read from. clap would show a doc comment as help.

@@ -224,7 +224,7 @@ fn member_arguments(output: &ClusterDir, state: &State, i: usize) -> Vec<OsStrin
     let key = state
         .is_encrypted
         .then(|| ("--encryption-key-file", output.path(cluster_dir::MASTER_KEY).into()));
-    let backup_url = reqwest::Url::from_file_path(output.path(cluster_dir::BACKUP));
+    let backup_url = url::Url::from_file_path(output.path(cluster_dir::BACKUP));
     let backup = [
         ("--backup-to", backup_url.expect("the directory is absolute").as_str().into()),
         ("--backup-key-file", output.path(cluster_dir::BACKUP_KEY).into()),

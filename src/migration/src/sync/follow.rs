@@ -11,7 +11,6 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use super::copy::Copier;
 use super::{Result, SyncTask, leases, pace};
 use crate::error::MigrationError;
 use orrery_proto::{

@@ -126,7 +126,7 @@ impl LimitCheck<'_> {
     pub(crate) fn limits_warning(self) -> Option<String> {
         let ObservedLimits { is_scanned, puts, .. } = &self.task.progress.borrow().follow.limits;
         let max = self.task.deps.settings.max_txn_ops;
-        if is_scanned {
+        if *is_scanned {
             (*puts > max).then(|| {
                 format!("a transaction at the source has had {puts} puts, and --max-txn-ops here is {max}")
             })

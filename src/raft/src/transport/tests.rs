@@ -27,7 +27,7 @@ use crate::{
 use orrery_net::Sockets;
 use orrery_proto::etcdserverpb::Member;
 use orrery_raft_log::{Entry, EntryKind};
-use orrery_types::{LogId, TraceContext, Vote};
+use orrery_types::{LogId, Vote};
 
 const CLUSTER: ClusterId = ClusterId(0xc);
 const DEAD_AFTER: Duration = Duration::from_millis(300);
@@ -237,7 +237,7 @@ impl Node {
             filter: Arc::clone(&filter) as Arc<dyn PeerFilter>,
             idle_timeout: DEAD_AFTER,
             payload_bytes_max: PAYLOAD_BYTES_MAX,
-            formats: Formats::default(),
+            formats: Formats::default().with_oldest_peer(orrery_proto::Format::PREVIOUS_RELEASE),
             seed: 1,
         });
         let (sender, snapshots) = mpsc::channel(16);

@@ -164,8 +164,13 @@ impl EventLog {
             METRICS.health.condition.with([other.name()]).set(i64::from(other == condition));
         }
         if let Some(previous) = previous {
-            let change = (previous.name(), condition.name());
-            self.log_health(self.raft.id(), change, condition.describe(), term);
+            self.log_health(
+                self.raft.id(),
+                previous.name(),
+                condition.name(),
+                condition.describe(),
+                term,
+            );
         }
     }
 

@@ -307,7 +307,7 @@ impl Lessor {
         loop {
             let has_more = self.with_timers(|timers, now| {
                 timers.cadence = Cadence::Final;
-                timers.queue.checkpoints_pending(now, (Cadence::Final, timers.next_extension))
+                timers.queue.checkpoints_pending(now, Cadence::Final, timers.next_extension)
             });
             if has_more != Some(true) {
                 return;

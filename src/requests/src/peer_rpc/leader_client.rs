@@ -5,10 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
-use crate::{
-    Error,
-    peer_rpc::request::{self, PeerRequest},
-};
+use crate::{Error, peer_rpc::request::PeerRequest};
 use orrery_concurrency::watch;
 use orrery_proto::peer::{reply, request::Request};
 use orrery_raft::{Leadership, PeerError, Raft};

@@ -236,13 +236,13 @@ impl Share {
         if priority.is_heartbeat() {
             heartbeats.record_throttle();
         }
-        let Some(flow) = flow else { return Ok((Source::None, 0.0)) };
+        let Some((flow, bytes)) = flow else { return Ok((Source::None, 0.0)) };
         let start = Instant::now();
-        let by_allowance = OptionFuture::from(allowance.map(|b| b.take(flow, || small)));
+        let by_allowance = OptionFuture::from(allowance.map(|b| b.take(flow, bytes, || small)));
         let taken = tokio::select! {
             biased;
             Some(Ok(units)) = by_allowance => (Source::Allowance { bypassed: true }, units),
-            Ok(units) = tenant.bucket.take(flow, advance) => (Source::Budget, units),
+            Ok(units) = tenant.bucket.take(flow, bytes, advance) => (Source::Budget, units),
             else => return Err(Error::TooManyRequests),
         };
         tenant.metrics.observe_wait(start.elapsed().as_secs_f64());

@@ -69,7 +69,7 @@ pub(super) async fn adopt(
     }
     let adopting = async {
         if elect(config, dir, &membership, dialer, &claim).await? {
-            import(config, data_dir, etcd, &membership).await?;
+            import(data_dir, etcd, &membership).await?;
         } else {
             info!("another member's data was adopted; this member will replicate it");
         }
@@ -142,7 +142,6 @@ async fn elect(
 }
 
 async fn import(
-    config: &Config,
     data_dir: &DataDir,
     etcd: EtcdDataDir,
     membership: &Membership,

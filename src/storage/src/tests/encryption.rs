@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use tempfile::TempDir;
 
 use super::{crash_image, fill, open, position, rows, transfer};
-use crate::{Format, Location, Storage, key_usage};
+use crate::{Location, Storage, key_usage};
 use orrery_encryption::{DataKey, Keyring};
 
 fn open_with(dir: &Path, keys: &Keyring) -> Storage {

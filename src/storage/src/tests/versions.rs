@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::open;
 use crate::{
-    Caching, Format, Locality, Location, Rows, Storage,
+    Caching, Locality, Location, Rows, Storage,
     tables::{self, Table},
 };
 use orrery_types::Revision;

@@ -238,9 +238,9 @@ impl ExpiryQueue {
     }
 
     /// Returns whether any checkpoint is due or in flight.
-    pub fn checkpoints_pending(&self, now: Instant, cadence: (Cadence, Duration)) -> bool {
+    pub fn checkpoints_pending(&self, now: Instant, cadence: Cadence, extension: Duration) -> bool {
         let in_flight = self.timers.values().any(|timer| timer.in_flight);
-        in_flight || self.checkpoints(now, cadence).next().is_some()
+        in_flight || self.checkpoints(now, cadence, extension).next().is_some()
     }
 
     /// Modifies the timer of a lease, if it has one. `change` must not move the deadline.

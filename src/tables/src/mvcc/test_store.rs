@@ -1,5 +1,7 @@
 //! A store for tests, whose history is written in a compact text notation.
 
+#![expect(clippy::unwrap_used, reason = "only tests use this")]
+
 use bytes::Bytes;
 
 use super::{Head, WriteTxn};

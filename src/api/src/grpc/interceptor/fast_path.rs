@@ -119,18 +119,17 @@ impl FastPath {
         let kv = self.kv.clone();
         let settings = &self.interceptor.settings;
         let name = method::ALL[index].name;
-        let call = (index, parts);
         match name {
-            _ if message.len() > settings.message_bytes_max() => Err(call.1),
-            "Range" => self.serve(call, message, |req| async move { kv.range(req).await }),
-            "Put" => self.serve(call, message, |req| async move { kv.put(req).await }),
+            _ if message.len() > settings.message_bytes_max() => Err(parts),
+            "Range" => self.serve(index, parts, message, |req| async move { kv.range(req).await }),
+            "Put" => self.serve(index, parts, message, |req| async move { kv.put(req).await }),
             "DeleteRange" => {
-                self.serve(call, message, |req| async move { kv.delete_range(req).await })
+                self.serve(index, parts, message, |req| async move { kv.delete_range(req).await })
             }
             "Txn" if operations::within_limit(&message, settings) => {
-                self.serve(call, message, |req| async move { kv.txn(req).await })
+                self.serve(index, parts, message, |req| async move { kv.txn(req).await })
             }
-            _ => Err(call.1),
+            _ => Err(parts),
         }
     }
 

@@ -67,6 +67,25 @@ async fn validates_hello() {
 }
 
 #[tokio::test]
+async fn refuses_a_release_before_the_previous_one_until_it_is_upgraded() {
+    let one = Node::start(1).await;
+    let hello = Hello { member: MemberId(2), incarnation: 20, ..hello(&one) };
+    let mut open = dial(&one).await;
+    assert_eq!(handshake::send_hello(&mut open, &hello).await.unwrap().result, Ok(()));
+
+    let (url, _accepted) = super::requests::stalled_peer(8, Lane::Control).await;
+    one.peers.set_addresses(MemberId(2), vec![url]);
+    read_to_end(&mut open).await;
+    let reply = handshake::send_hello(&mut dial(&one).await, &hello).await.unwrap();
+    assert_eq!(reply.result, Err(Refusal::OlderRelease));
+
+    let upgraded = Node::start(2).await;
+    one.add_peer(&upgraded);
+    upgraded.add_peer(&one);
+    eventually(|| upgraded.peers.connected(one.id).is_some()).await;
+}
+
+#[tokio::test]
 async fn rejects_newer_format_with_reason() {
     let two = Node::start(2).await;
     let mut newer = BytesMut::new();

@@ -7,13 +7,9 @@ use tokio::{
 };
 
 use super::{requests::stalled_peer, *};
-use crate::{
-    frame::Decoder,
-    message::Message,
-    transport::{
-        handshake::{FORMAT, HelloReply, Preface, sniff},
-        replication::{WINDOW_BYTES, WINDOW_MESSAGES},
-    },
+use crate::transport::{
+    handshake::{FORMAT, HelloReply, Preface, sniff},
+    replication::{WINDOW_BYTES, WINDOW_MESSAGES},
 };
 
 async fn next(replies: &mut AppendReceiver) -> Option<Result<AppendReply, PeerError>> {
@@ -334,33 +330,4 @@ async fn closes_unresponsive_idle_connection() {
     let mut received = Vec::new();
     let closed = streams.last_mut().unwrap().read_to_end(&mut received);
     timeout(TIMEOUT, closed).await.expect("connection is closed").unwrap();
-}
-
-#[tokio::test]
-async fn sends_traces_only_if_format_supports_them() {
-    async fn check(format: u16, kind: u8) {
-        let one = Node::start(1).await;
-        let (url, accepted) = stalled_peer(format, Lane::Replication).await;
-        one.peers.set_addresses(MemberId(2), vec![url]);
-        let (sender, _replies) = one.peers.append_stream(MemberId(2)).await.unwrap();
-        let trace = TraceContext::decode(&[7; TraceContext::BYTES]).unwrap();
-        let request = AppendRequest { traces: vec![(0, trace)], ..append_request(1, 10) };
-        sender.send(request).await.unwrap();
-        let mut stream = timeout(TIMEOUT, accepted).await.unwrap().unwrap().pop().unwrap();
-        let mut decoder = Decoder::new(BytesMut::new(), PAYLOAD_BYTES_MAX);
-        let appended = async {
-            loop {
-                match decoder.decode().unwrap() {
-                    Some(frame) if frame.kind != Message::Ping.kind() => return frame.kind,
-                    Some(_) => {}
-                    None => assert_ne!(stream.read_buf(decoder.space()).await.unwrap(), 0),
-                }
-            }
-        };
-        let actual = timeout(TIMEOUT, appended).await.unwrap();
-        assert_eq!(actual, kind, "to a member of format {format}");
-    }
-    check(1, 3).await;
-    check(2, 20).await;
-    check(3, 20).await;
 }
