@@ -18,6 +18,11 @@ impl LogMetadata {
         index_after(self.state.last)
     }
 
+    /// Returns whether a log can be in this state: it neither ends nor starts within what is purged.
+    pub fn is_consistent(&self) -> bool {
+        index_after(self.state.purged) <= self.next_index().min(self.first)
+    }
+
     /// Returns true if `entries` are consecutive and extend the log or replace its tail. An empty
     /// log that was never purged may start at any index.
     pub fn can_append(&self, entries: &[Entry]) -> bool {

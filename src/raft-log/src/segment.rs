@@ -152,7 +152,7 @@ impl Header {
 
     fn decode_fields(mut body: &[u8], format: u32) -> Result<Header, Malformed> {
         let body = &mut body;
-        Ok(Header {
+        let header = Header {
             group: body.try_get_u32_le()?,
             sequence: body.try_get_u64_le()?,
             salt: body.try_get_u64_le()?,
@@ -172,7 +172,8 @@ impl Header {
                 },
             },
             key: (format == ENCRYPTED_FORMAT).then(|| FileKey::decode(body)).transpose()?,
-        })
+        };
+        if header.meta.is_consistent() { Ok(header) } else { Err(Malformed) }
     }
 
     /// Returns the position of the first record. The chain is seeded with the header's stored
