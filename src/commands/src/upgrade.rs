@@ -30,7 +30,10 @@ const ROLLBACK: &str = "To roll back, do the same with the old binary. For 0.3.0
                         member's\n  files out of member/ first: CHANGELOG.md#return-to-030\n";
 
 // A new format ends the rollback once it is active, which the advice must then say.
-const _: () = assert!(Format::NEWEST.0 == Format::PREVIOUS_RELEASE.0, "update ROLLBACK");
+const _: () = assert!(
+    Format::NEWEST.0 == Format::PREVIOUS_RELEASE.0,
+    "say in ROLLBACK what activates the new format, and compare with that format here"
+);
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -89,7 +92,10 @@ impl UpgradeCheck {
             } else if member.lag > PROMOTE_LAG_MAX {
                 blockers.push(format!("{name} is {} entries behind", member.lag));
             } else if self.status(member).is_none() {
-                blockers.push(format!("{name} does not report whether it could restart: it is stalled, or older than 0.3.0"));
+                blockers.push(format!(
+                    "{name} does not report whether it could restart: see `orrery status`, or if \
+                     it runs a release before 0.3.0, upgrade to 0.3.0 first"
+                ));
             }
         }
         for status in &self.statuses {

@@ -34,8 +34,8 @@ enum Endpoint {
 /// Directed links, as pairs of member IDs.
 type Links = BTreeSet<(u64, u64)>;
 
-/// Guesses an unspecified cause from the message. The
-/// HTTP/2 library keeps only the message of an I/O error.
+/// Guesses an unspecified cause from the message. The HTTP/2 library keeps only the message of an
+/// I/O error.
 fn or_from_message(cause: Cause, error: &str) -> Cause {
     if cause != Cause::Unspecified {
         return cause;
@@ -80,6 +80,12 @@ pub(super) fn explain(cause: Cause) -> (Code, &'static str, &'static str) {
         Cause::Refused => {
             (Code::MemberDown, "not running (connection refused)", "Start the process.")
         }
+        Cause::OlderRelease => (
+            Code::ReleasesDiffer,
+            "refused, because its release is too old",
+            "Return the upgraded members to 0.3.0 (CHANGELOG.md#return-to-030), then upgrade the \
+             older ones to it.",
+        ),
         Cause::NoResponse | Cause::Unspecified => (
             Code::MemberUnresponsive,
             "no response (paused, overloaded or cut off)",
@@ -297,10 +303,11 @@ fn broken_links(cluster: &Cluster<'_>) -> Vec<Finding> {
     let (working, mut broken) =
         (links(cluster, |l| l.error.is_empty()), links(cluster, |l| !l.error.is_empty()));
     let link = |(from, to): &(u64, u64)| cluster.get(*from)?.link(*to);
-    let tls = broken.iter().filter_map(link).map(link_error).min();
-    let tls = tls.filter(|(cause, _)| *cause <= Cause::Tls);
+    let is_specific = |cause| cause <= Cause::Tls || cause == Cause::OlderRelease;
+    let errors = broken.iter().filter_map(link).map(link_error);
+    let specific = errors.filter(|(cause, _)| is_specific(*cause)).min();
     let (detail, fix) =
-        tls.map_or((String::new(), fix), |(c, error)| (format!(": {error}"), explain(c).2));
+        specific.map_or((String::new(), fix), |(c, error)| (format!(": {error}"), explain(c).2));
     let mut findings = Vec::new();
     for group in take_groups(cluster, &mut broken) {
         let message =

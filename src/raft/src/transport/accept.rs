@@ -212,12 +212,13 @@ fn check_hello(inner: &Inner, hello: &Hello) -> Result<(), Refusal> {
         Err(Refusal::WrongTarget)
     } else if hello.group != identity.group {
         Err(Refusal::WrongGroup)
-    } else if inner.incoming.is_older_release(hello.member) {
-        // It may have been upgraded since, which only a dial tells.
-        inner.wake(hello.member);
-        Err(Refusal::OlderRelease)
     } else {
-        inner.options.filter.admit(hello.member, hello.incarnation)
+        inner.options.filter.admit(hello.member, hello.incarnation)?;
+        // A refusal must not wake the dialler: the older peer would answer each dial with its own.
+        if inner.incoming.is_older_release(hello.member) {
+            return Err(Refusal::OlderRelease);
+        }
+        Ok(())
     }
 }
 

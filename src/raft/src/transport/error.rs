@@ -63,6 +63,11 @@ impl PeerError {
     pub fn failure_cause(&self) -> FailureCause {
         match self {
             PeerError::Unreachable { cause, .. } => *cause,
+            PeerError::Refused(error) | PeerError::Unrecognised(error)
+                if error.refusal == Refusal::OlderRelease =>
+            {
+                FailureCause::OlderRelease
+            }
             _ => FailureCause::NoResponse,
         }
     }

@@ -87,7 +87,8 @@ pub enum Refusal {
     #[error("the cluster was recovered by force without this member and has a new id")]
     ClusterRecovered,
     #[error(
-        "rolling upgrades work only from release 0.3.0; first upgrade the older members to 0.3.0"
+        "rolling upgrades work only from release 0.3.0; run 0.3.0 on all members first, starting \
+         with those that have a newer release"
     )]
     OlderRelease,
     /// A reason defined only by a newer release.

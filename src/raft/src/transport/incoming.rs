@@ -1,7 +1,7 @@
 //! Registry of inbound peer connections: at most one per member and lane.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{Mutex, MutexGuard, PoisonError},
 };
@@ -15,6 +15,10 @@ use super::{
 };
 use orrery_types::MemberId;
 
+/// How long a dial's evidence of an older release holds. The peer is dialled every second, unless
+/// it has moved or was removed; it must then be heard again.
+const OLDER_RELEASE_TTL: Duration = Duration::from_secs(5);
+
 /// The open inbound connections. A member that redials has abandoned its previous connection,
 /// possibly unnoticed here, so the new one replaces it.
 #[derive(Default)]
@@ -24,8 +28,8 @@ pub(super) struct InboundConnections(Mutex<Connections>);
 struct Connections {
     by_lane: BTreeMap<(MemberId, Lane), (u64, CancellationToken)>,
     count: u64,
-    /// The members whose release was too old when they were last dialled.
-    older: BTreeSet<MemberId>,
+    /// When a dial last found that a member's release is too old.
+    older: BTreeMap<MemberId, Instant>,
 }
 
 impl InboundConnections {
@@ -36,13 +40,14 @@ impl InboundConnections {
             connections.older.remove(&member);
             return;
         }
-        connections.older.insert(member);
+        connections.older.insert(member, Instant::now());
         let own = connections.by_lane.iter().filter(|((from, _), _)| *from == member);
         own.for_each(|(_, (_, close))| close.cancel());
     }
 
+    /// Returns whether a recent dial found that the release of `member` is too old.
     pub(super) fn is_older_release(&self, member: MemberId) -> bool {
-        self.lock().older.contains(&member)
+        self.lock().older.get(&member).is_some_and(|seen| seen.elapsed() < OLDER_RELEASE_TTL)
     }
 
     /// Registers a connection, closes the previous one, and returns the new id. Cancelling `close`
@@ -128,6 +133,15 @@ impl LogRateLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn forgets_an_older_release_that_no_dial_confirms() {
+        let connections = InboundConnections::default();
+        connections.set_older_release(MemberId(2), true);
+        assert!(connections.is_older_release(MemberId(2)));
+        tokio::time::advance(OLDER_RELEASE_TTL).await;
+        assert!(!connections.is_older_release(MemberId(2)));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn deduplicates_by_reason_and_address() {

@@ -79,6 +79,11 @@ async fn refuses_a_release_before_the_previous_one_until_it_is_upgraded() {
     let reply = handshake::send_hello(&mut dial(&one).await, &hello).await.unwrap();
     assert_eq!(reply.result, Err(Refusal::OlderRelease));
 
+    one.filter.removed.lock().unwrap().insert(MemberId(2));
+    let reply = handshake::send_hello(&mut dial(&one).await, &hello).await.unwrap();
+    assert_eq!(reply.result, Err(Refusal::RemovedMember));
+    one.filter.removed.lock().unwrap().clear();
+
     let upgraded = Node::start(2).await;
     one.add_peer(&upgraded);
     upgraded.add_peer(&one);
