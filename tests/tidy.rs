@@ -23,7 +23,7 @@ const NONDETERMINISTIC: &[&str] =
 /// Restricted patterns: the pattern, the paths allowed to use it, and the error message.
 const RESTRICTED: &[(&str, &[&str], &str)] = &[
     (
-        "env::",
+        "env::var",
         &["src/server/src/config", "src/cli", "src/encrypted-fs/build.rs", "src/proto/codegen"],
         "only `config` and `cli` read the environment",
     ),

@@ -2,8 +2,6 @@
 
 use serde_json::json;
 
-use orrery_plot::wellformed;
-
 use super::*;
 use crate::{
     check::Verdict,
@@ -97,7 +95,7 @@ fn check(html: &str) {
     let (before, script) = html.split_once("<script>\n").expect("missing script");
     let (script, after) = script.split_once("</script>").expect("unterminated script");
     assert_eq!(script, timeline::SCRIPT);
-    wellformed::check(&format!("{before}{after}")).expect("well-formed");
+    orrery_testkit::assert_well_formed(&format!("{before}{after}"));
     for banned in ["<script", "<img", "NaN", "http://", "https://", "@import", "url("] {
         let rest = format!("{before}{after}").replace("http://www.w3.org/2000/svg", "");
         assert!(!rest.contains(banned), "{banned}");

@@ -34,6 +34,8 @@ use verify::Placement;
 /// Manage regions, leader placement and regional failover.
 #[derive(Debug, Parser)]
 #[command(name = "orrery region", disable_help_subcommand = true)]
+#[command(after_help = "If a majority of the voters is lost for good, no command here can help. \
+    Use `orrery recover --accept-data-loss`, which keeps the most complete copy of the data.")]
 pub(super) struct Arguments {
     #[command(flatten)]
     target: Target,

@@ -199,7 +199,7 @@ fn encryption(cluster: &Cluster<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Returns what the advertised URLs reveal about etcd or an earlier release.
+/// Returns what the advertised URLs reveal about a member that gave no report, such as etcd.
 fn from_urls(member: &Member) -> Exposure {
     let has_plain = |urls: &[String]| urls.iter().any(|url| url.starts_with("http://"));
     Exposure {

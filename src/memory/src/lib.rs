@@ -50,10 +50,7 @@ pub struct EventMemory(usize);
 
 /// Reads the lower of the cgroup's limit and the physical memory, in bytes.
 pub fn read_limit() -> Option<u64> {
-    limit::read(
-        Path::new("/"),
-        <procfs::Meminfo as procfs::Current>::current().ok().map(|memory| memory.mem_total),
-    )
+    limit::read(Path::new("/"), nix::sys::sysinfo::sysinfo().ok().map(|info| info.ram_total()))
 }
 
 /// Records the current limit, and the memory budget if a flag has fixed it.

@@ -14,7 +14,6 @@ pub mod markup;
 mod page;
 mod scale;
 mod strips;
-pub mod wellformed;
 
 pub use backdrop::{Backdrop, Band, LANES, Rule};
 pub use bars::{Bars, Group};

@@ -1,26 +1,17 @@
 //! Escaping and number formatting for HTML and SVG.
 
-/// Escapes `text` for an element or attribute. Control characters and bidirectional overrides
-/// become U+FFFD.
+use maud::Render;
+
+/// Escapes `text` for an element, or an attribute in double quotes. Characters that XML forbids,
+/// and bidirectional overrides, become U+FFFD.
 pub fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '&' => escaped.push_str("&amp;"),
-            '"' => escaped.push_str("&quot;"),
-            '\'' => escaped.push_str("&#39;"),
-            '\n' | '\t' => escaped.push(character),
-            '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
-                escaped.push('\u{fffd}');
-            }
-            '\u{fffe}' | '\u{ffff}' => escaped.push('\u{fffd}'),
-            control if control.is_control() => escaped.push('\u{fffd}'),
-            plain => escaped.push(plain),
-        }
-    }
-    escaped
+    let is_hidden = |character: char| match character {
+        '\n' | '\t' => false,
+        '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
+        '\u{fffe}' | '\u{ffff}' => true,
+        _ => character.is_control(),
+    };
+    text.replace(is_hidden, "\u{fffd}").render().into_string()
 }
 
 /// Truncates `text` to `max_chars`, ending with an ellipsis if it was too long.
@@ -59,9 +50,10 @@ pub(crate) fn significant(number: f64) -> String {
     let before = number.abs().log10().floor() as i32 + 1;
     let after = (3 - before).clamp(0, 12) as usize;
     let text = format!("{number:.after$}");
-    match text.contains('.') {
-        true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
-        false => text,
+    if text.contains('.') {
+        text.trim_end_matches('0').trim_end_matches('.').to_owned()
+    } else {
+        text
     }
 }
 
@@ -73,7 +65,7 @@ mod tests {
     fn escapes_markup_and_control_characters() {
         assert_eq!(
             escape("</script><script>\"'&\0\u{202e}\n"),
-            "&lt;/script&gt;&lt;script&gt;&quot;&#39;&amp;\u{fffd}\u{fffd}\n"
+            "&lt;/script&gt;&lt;script&gt;&quot;'&amp;\u{fffd}\u{fffd}\n"
         );
     }
 

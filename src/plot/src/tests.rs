@@ -27,7 +27,7 @@ fn backdrop() -> Backdrop {
 /// Asserts that `figure` is well-formed and has no external references or non-finite numbers.
 #[track_caller]
 fn check(figure: &str) {
-    wellformed::check(figure).expect("well-formed");
+    orrery_testkit::assert_well_formed(figure);
     for forbidden in ["NaN", "inf", "<script", "url(", "href"] {
         assert!(!figure.contains(forbidden), "{forbidden} in {figure}");
     }

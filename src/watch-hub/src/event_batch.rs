@@ -100,10 +100,12 @@ impl SharedBatch {
             let prev = prev_field(view, event, *replaced)?;
             let bytes = prev.encoded_len();
             total += bytes;
-            Ok(match total > PREV_BYTES_MIN && orrery_memory::pressure() > Pressure::Low {
-                _ if bytes == 0 => event.clone(),
-                true => event.with_deferred(bytes, pinned.clone()),
-                false => SharedEvent::new(Event { prev_kv: prev.prev_kv, ..Event::clone(event) }),
+            Ok(if bytes == 0 {
+                event.clone()
+            } else if total > PREV_BYTES_MIN && orrery_memory::pressure() > Pressure::Low {
+                event.with_deferred(bytes, pinned.clone())
+            } else {
+                SharedEvent::new(Event { prev_kv: prev.prev_kv, ..Event::clone(event) })
             })
         };
         self.needs_prev.iter().map(fetch).collect()

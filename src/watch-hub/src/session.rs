@@ -150,16 +150,15 @@ impl Session {
             return self.stream.changed().await;
         };
         tokio::select! {
-                    (permit, charge) = acquire => {
-                        self.acquire = None;
-                        if let Some(read) = self.stream.next_read() {
-
-        let read = self.hub.clone().read(read, permit, charge, self.retained.clone());
-                            self.pending_read = Some(Box::pin(read));
-                        }
-                    }
-                    () = self.stream.changed() => (),
+            (permit, charge) = acquire => {
+                self.acquire = None;
+                if let Some(read) = self.stream.next_read() {
+                    let read = self.hub.clone().read(read, permit, charge, self.retained.clone());
+                    self.pending_read = Some(Box::pin(read));
                 }
+            }
+            () = self.stream.changed() => (),
+        }
     }
 }
 

@@ -66,7 +66,7 @@ async fn variables(State(node): State<Node>) -> Response {
 
 /// Returns the process's command line with secrets redacted, as the endpoints are unauthenticated.
 fn command_line() -> Vec<String> {
-    let line = Process::myself().and_then(|process| process.cmdline()).unwrap_or_default();
+    let line = Vec::from_iter(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
     orrery_input::secrets::redact_arguments(line.iter().map(String::as_str))
 }
 

@@ -1,5 +1,7 @@
 //! The standard Prometheus `process_*` metrics, read from `/proc`.
 
+use std::sync::LazyLock;
+
 use MetricType::{Counter, Gauge};
 use procfs::process::{LimitValue, Limits, Process, Stat};
 use prometheus_client::{
@@ -60,11 +62,13 @@ fn cpu_secs() -> Option<f64> {
 }
 
 fn start_secs() -> Option<f64> {
-    Some(procfs::boot_time_secs().ok()? as f64 + seconds(stat()?.starttime))
+    // Read once: the boot time follows steps of the clock, and a change would look like a restart.
+    static BOOT: LazyLock<Option<u64>> = LazyLock::new(|| procfs::boot_time_secs().ok());
+    Some((*BOOT)? as f64 + seconds(stat()?.starttime))
 }
 
 fn resident_bytes() -> Option<f64> {
-    Some(Process::myself().ok()?.status().ok()?.vmrss? as f64 * 1024.0)
+    Some((stat()?.rss * procfs::page_size()) as f64)
 }
 
 fn virtual_bytes() -> Option<f64> {

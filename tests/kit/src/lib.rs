@@ -32,6 +32,13 @@ pub fn seed() -> u64 {
     seed
 }
 
+/// Panics unless `markup` is well-formed XML, as reports and their plots are.
+#[track_caller]
+pub fn assert_well_formed(markup: &str) {
+    let markup = markup.trim_start_matches("<!DOCTYPE html>");
+    roxmltree::Document::parse(&format!("<all>{markup}</all>")).expect("well-formed XML");
+}
+
 /// Wraps `message` in a gRPC request that carries an auth token.
 pub fn with_token<T>(message: T, token: &str) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);

@@ -33,7 +33,7 @@ fn run_sla(cluster: &Cluster, faults: &[&[&str]]) -> Value {
         std::fs::read_to_string(cluster.dir.path().join(format!("sla-report.{extension}"))).unwrap()
     };
     for extension in ["html", "svg"] {
-        orrery_plot::wellformed::check(&read(extension)).unwrap();
+        orrery_testkit::assert_well_formed(&read(extension));
     }
     let report: Value = serde_json::from_str(&read("json")).unwrap();
     let (run, consistency) = (&report["run"], &report["consistency"]);

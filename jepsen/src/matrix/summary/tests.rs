@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use orrery_plot::wellformed;
 use serde_json::Value;
 
 use super::*;
@@ -76,7 +75,7 @@ fn text_of(cells: &[Cell]) -> String {
 /// Asserts that the page is well-formed and has no script.
 #[track_caller]
 fn check(html: &str) {
-    wellformed::check(html).expect("well-formed");
+    orrery_testkit::assert_well_formed(html);
     assert!(!html.contains("<script"), "unexpected script");
 }
 

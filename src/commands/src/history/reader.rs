@@ -13,10 +13,7 @@ use orrery_cli::{
 };
 use orrery_proto::{
     EtcdError,
-    care::{
-        CareStatusRequest, CareStatusResponse, Coverage, MemberCare, ResolveRequest,
-        care_client::CareClient,
-    },
+    care::{CareStatusRequest, Coverage, MemberCare, ResolveRequest, care_client::CareClient},
     etcdserverpb::{
         Member, MemberListRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
         cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
@@ -101,17 +98,9 @@ impl Cluster {
         &self,
         request: CareStatusRequest,
     ) -> Result<Option<Vec<MemberCare>>, Failure> {
-        Ok(self.full_status(request).await?.map(|status| status.members))
-    }
-
-    /// Like [`Cluster::status`], with the names of the members that did not respond.
-    pub(crate) async fn full_status(
-        &self,
-        request: CareStatusRequest,
-    ) -> Result<Option<CareStatusResponse>, Failure> {
         match self.admin().status(request).await {
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            resp => Ok(Some(resp.map_err(rpc_failure)?.into_inner())),
+            resp => Ok(Some(resp.map_err(rpc_failure)?.into_inner().members)),
         }
     }
 

@@ -26,7 +26,7 @@ pub enum PeerState {
     },
     /// The member belongs to a cluster.
     Running {
-        /// 0 if the process does not serve this endpoint, as in earlier releases.
+        /// 0 if the process does not serve this endpoint, like etcd.
         cluster: u64,
         #[serde(with = "members")]
         members: Vec<Member>,

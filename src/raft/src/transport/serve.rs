@@ -66,33 +66,33 @@ pub(super) async fn control(
     let mut delay = ReplyDelay::new(idle);
     loop {
         tokio::select! {
-                    received = reader.next(), if writer.has_capacity() => match received? {
-                        (id, Message::Ping) => writer.put(id, &Message::Pong),
-                        (id, Message::Request(_)) if handlers.len() >= INFLIGHT_MAX => {
-                            let failed = RemoteError("too many requests at a time".to_owned());
-                            writer.put(id, &Message::Reply(Reply::Failed(failed)));
-                        }
-                        (id, Message::Request(request)) => {
-                            handlers.push(async move {
-                                let reply = handler.handle(from, request).await;
-                                (id, reply.unwrap_or_else(Reply::Failed))
-                            });
-                        }
-                        (_, message) => return Err(Error::Unexpected(message.kind())),
-                    },
-                    // Handlers may hold locks, so they run even while the peer does not read. Their number
-                    // bounds the write buffer.
-                    Some((id, reply)) = handlers.next() => {
-                        let reply = limit_size(config.payload_bytes_max, reply);
-                        if handler.can_delay(&reply) {
-        delay.put(&mut writer, id, reply)
-        } else {
-        writer.put(id, &Message::Reply(reply))
-        }
-                    }
-                    () = &mut delay.timer, if writer.is_delaying() => writer.end_delay(),
-                    drained = writer.drain(), if writer.has_output() => drained?,
+            received = reader.next(), if writer.has_capacity() => match received? {
+                (id, Message::Ping) => writer.put(id, &Message::Pong),
+                (id, Message::Request(_)) if handlers.len() >= INFLIGHT_MAX => {
+                    let failed = RemoteError("too many requests at a time".to_owned());
+                    writer.put(id, &Message::Reply(Reply::Failed(failed)));
                 }
+                (id, Message::Request(request)) => {
+                    handlers.push(async move {
+                        let reply = handler.handle(from, request).await;
+                        (id, reply.unwrap_or_else(Reply::Failed))
+                    });
+                }
+                (_, message) => return Err(Error::Unexpected(message.kind())),
+            },
+            // Handlers may hold locks, so they run even while the peer does not read. Their number
+            // bounds the write buffer.
+            Some((id, reply)) = handlers.next() => {
+                let reply = limit_size(config.payload_bytes_max, reply);
+                if handler.can_delay(&reply) {
+                    delay.put(&mut writer, id, reply);
+                } else {
+                    writer.put(id, &Message::Reply(reply));
+                }
+            }
+            () = &mut delay.timer, if writer.is_delaying() => writer.end_delay(),
+            drained = writer.drain(), if writer.has_output() => drained?,
+        }
     }
 }
 
@@ -137,34 +137,34 @@ async fn replication(
     let mut acknowledged = None;
     loop {
         tokio::select! {
-                    // Replies that are ready together share a write. The window bounds their number.
-                    biased;
-                    (id, reply) = next_reply(&mut current), if writer.has_capacity() => {
-                        // A request that only carries the commit index repeats the previous reply.
-                        let latest = Some((split_id(id).0, reply.clone()));
-                        if latest == acknowledged {
-        delay.put(&mut writer, id, reply)
-        } else {
-        writer.put(id, &Message::Reply(reply))
-        }
-                        acknowledged = latest;
-                    }
-                    () = &mut delay.timer, if writer.is_delaying() => writer.end_delay(),
-                    drained = writer.drain(), if writer.has_output() => drained?,
-                    received = reader.next() => match received? {
-                        (id, Message::Request(Request::Append(request))) => {
-                            let (id, _) = split_id(id);
-                            current.take_if(|stream| stream.id != id);
-                            let open = || AppendStream::new(handler, from, id);
-                            let stream = current.get_or_insert_with(open);
-                            if let Err(TrySendError::Full(_)) = stream.requests.try_send(request) {
-                                return Err(Error::WindowExceeded);
-                            } // if the stream is closed, the sender finds out from the replies
-                        }
-                        (id, Message::Ping) => writer.put(id, &Message::Pong),
-                        (_, message) => return Err(Error::Unexpected(message.kind())),
-                    },
+            // Replies that are ready together share a write. The window bounds their number.
+            biased;
+            (id, reply) = next_reply(&mut current), if writer.has_capacity() => {
+                // A request that only carries the commit index repeats the previous reply.
+                let latest = Some((split_id(id).0, reply.clone()));
+                if latest == acknowledged {
+                    delay.put(&mut writer, id, reply);
+                } else {
+                    writer.put(id, &Message::Reply(reply));
                 }
+                acknowledged = latest;
+            }
+            () = &mut delay.timer, if writer.is_delaying() => writer.end_delay(),
+            drained = writer.drain(), if writer.has_output() => drained?,
+            received = reader.next() => match received? {
+                (id, Message::Request(Request::Append(request))) => {
+                    let (id, _) = split_id(id);
+                    current.take_if(|stream| stream.id != id);
+                    let open = || AppendStream::new(handler, from, id);
+                    let stream = current.get_or_insert_with(open);
+                    if let Err(TrySendError::Full(_)) = stream.requests.try_send(request) {
+                        return Err(Error::WindowExceeded);
+                    } // if the stream is closed, the sender finds out from the replies
+                }
+                (id, Message::Ping) => writer.put(id, &Message::Pong),
+                (_, message) => return Err(Error::Unexpected(message.kind())),
+            },
+        }
     }
 }
 

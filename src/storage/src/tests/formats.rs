@@ -15,7 +15,7 @@ pub(super) fn create_format_1(path: &Path) -> Storage {
     let engine = Engine::new(Location::Directory(path)).unwrap();
     let generation = engine.create_with(1, Families::default()).unwrap();
     generation.flush().unwrap();
-    engine.set_current(&generation, &mut |_| ()).unwrap();
+    fs::write(path.join("CURRENT"), "state-1\n").unwrap();
     Storage::new(engine, generation)
 }
 

@@ -160,9 +160,10 @@ mod tests {
             };
             members.labels.insert(MemberId(id), Labels { role, ..Labels::default() });
             let row = MemberRow { member, incarnation: (id == 1).then_some(11) };
-            match word.ends_with('x') {
-                true => members.removed.push(row),
-                false => members.rows.push(row),
+            if word.ends_with('x') {
+                members.removed.push(row);
+            } else {
+                members.rows.push(row);
             }
         }
         members

@@ -1,7 +1,5 @@
 //! Tests of the HTML report.
 
-use orrery_plot::wellformed;
-
 use super::*;
 use crate::sla::{
     probe::{Outcome, Probe},
@@ -62,7 +60,7 @@ fn check(history: &History, other: Option<&History>, expected: &str) {
     let (summary, other) = (Summary::new(history), other.map(|h| (Summary::new(h), h)));
     let other = other.as_ref().map(|(summary, history)| (*history, summary));
     let html = html((history, &summary), other);
-    wellformed::check(&html).expect("well-formed");
+    orrery_testkit::assert_well_formed(&html);
     assert!(html.contains(expected), "{expected}");
     assert!(!html.contains("<script"), "names are escaped");
     assert!(!html.contains("http://") || !html.contains("src="), "nothing is fetched");

@@ -71,7 +71,6 @@ fn reads_utf16_and_bom() {
     check(&utf16(u16::to_le_bytes), r#"{"a":["é","😀"]}"#);
     check(&utf16(u16::to_be_bytes), r#"{"a":["é","😀"]}"#);
     check("\u{feff}a: é".as_bytes(), r#"{"a":"é"}"#);
-    // The messages are etcd's.
     check(b"\xff\xfea\0:", "yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark");
     check(b"\xff\xfe\x00\xde", "yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark");
     check(
