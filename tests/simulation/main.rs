@@ -29,5 +29,6 @@ mod witness;
 mod world;
 
 /// The allocator of the server binary.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

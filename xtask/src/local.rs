@@ -22,7 +22,7 @@ use xshell::{Shell, cmd};
 
 use crate::{
     rocksdb,
-    task::{Task, cache, option, subtask, target, task},
+    task::{Task, cache, option, subtask, target, task, with_huge_pages},
     tools::{self, go},
 };
 
@@ -78,7 +78,8 @@ fn build(sh: &Shell) -> anyhow::Result<PathBuf> {
     prepare(sh)?;
     // The binary goes to a directory of its own, since tests may be running theirs.
     let dir = target(sh, "run");
-    cmd!(sh, "cargo build -p orrery -p orrery-workspace-hack --bin orrery --no-default-features")
+    with_huge_pages(cmd!(sh, "cargo build -p orrery -p orrery-workspace-hack --bin orrery"))
+        .arg("--no-default-features")
         .args(["--target-dir".as_ref(), dir.as_os_str()])
         .args(
             ["debug", "debug-assertions", "incremental"]

@@ -9,14 +9,14 @@ mod tests;
 use std::{path::Path, process::Command, thread, time::Instant};
 
 use anyhow::{Context, ensure};
-use xshell::{Shell, cmd};
+use xshell::{Cmd, Shell, cmd};
 
 use self::{
     report::Report,
     step::{Output, Runner},
 };
 use crate::{
-    task::{Task, option, option_or, own_program, subtask, target, task},
+    task::{Task, option, option_or, own_program, subtask, target, task, with_huge_pages},
     tools::{self, go},
 };
 
@@ -68,6 +68,16 @@ const CORE_PROCESS_TESTS: &[&str] = &[
 /// The unit tests that depend on the machine: on Go, and on the file system of `TMPDIR`.
 const SYSTEM_UNIT_TESTS: &str = "test(go_test_script) | test(detects_page_cache_miss)";
 
+/// The fixed seeds of the simulation's variants, such as a witness or another read mode. `make test`
+/// has those of three voters, and all scenarios.
+const SIMULATION_VARIANTS: &str = "binary(simulation) \
+    & test(/invariants_hold|state_never_regresses|tolerates_wrong/) \
+    & not test(invariants_hold_with_three_members)";
+
+/// The packages of the fault tests, the benchmarks and fuzzing, which `make test-system` checks.
+const HARNESSES: [&str; 5] =
+    ["orrery-jepsen", "orrery-clockshim", "orrery-report", "orrery-speed", "orrery-fuzz"];
+
 /// Runs `steps`, and prints their summary.
 fn run_suite(
     sh: &Shell,
@@ -89,10 +99,22 @@ fn run_suite(
 /// Runs `make test`: the fast, deterministic core.
 fn core(sh: &Shell, runner: &Runner) -> anyhow::Result<()> {
     runner.run("format", cmd!(sh, "cargo fmt --all --check").into(), Output::Live)?;
-    let clippy = cmd!(sh, "cargo clippy --workspace --all-targets -- -D warnings");
-    runner.run("clippy", clippy.into(), Output::Live)?;
-    runner.run("tests", rust_tests(sh, &format!("not ({})", system_tests())), Output::Live)?;
+    let packages = core_packages();
+    let packages = &packages[..];
+    let clippy = cmd!(sh, "cargo clippy {packages...} --all-targets -- -D warnings");
+    runner.run("clippy", with_huge_pages(clippy).into(), Output::Live)?;
+    if build_tests(sh, runner, packages)? {
+        let tests = rust_tests(sh, &format!("not ({})", system_tests()))
+            .env("PACKAGES", packages.join(" "));
+        runner.run("tests", tests.into(), Output::Live)?;
+    }
     Ok(())
+}
+
+/// Returns cargo's flags for the packages of `make test`. Like `make run`, it leaves out jemalloc.
+fn core_packages() -> Vec<&'static str> {
+    let excluded = HARNESSES.iter().flat_map(|name| ["--exclude", name]);
+    ["--workspace", "--no-default-features"].into_iter().chain(excluded).collect()
 }
 
 /// Runs `make test-system`: the other process tests, real clients, the manual and the other lints.
@@ -104,11 +126,12 @@ fn system(sh: &Shell, runner: &Runner) -> anyhow::Result<()> {
     }
     provide_prometheus(sh);
     runner.run("peers", subtask(sh, "peers").into(), Output::Live)?;
-    let build = cmd!(sh, "cargo test --no-run --workspace");
-    if runner.run("build", build.into(), Output::Live)?.has_failed {
+    if !build_tests(sh, runner, &["--workspace"])? {
         return Ok(());
     }
-    runner.run("tests", rust_tests(sh, &system_tests()), Output::Live)?;
+    let harnesses = HARNESSES.map(|name| format!("package({name})")).join(" | ");
+    let tests = rust_tests(sh, &format!("{} | {harnesses}", system_tests()));
+    runner.run("tests", tests.into(), Output::Live)?;
 
     // Cargo replaces its binary whenever it runs.
     let server = runner.scratch().join("orrery");
@@ -133,11 +156,19 @@ fn provide_prometheus(sh: &Shell) {
 /// Returns the nextest filter of the Rust tests that `make test` leaves to `make test-system`.
 fn system_tests() -> String {
     let core = CORE_PROCESS_TESTS.join("|");
-    format!("(binary(processes) & not test(/^({core})/)) | {SYSTEM_UNIT_TESTS}")
+    format!(
+        "(binary(processes) & not test(/^({core})/)) | {SYSTEM_UNIT_TESTS} | ({SIMULATION_VARIANTS})"
+    )
 }
 
-fn rust_tests(sh: &Shell, filter: &str) -> Command {
-    subtask(sh, "rust-tests").env("TESTS", filter).into()
+/// Builds the Rust tests of `packages`, and returns whether that has succeeded.
+fn build_tests(sh: &Shell, runner: &Runner, packages: &[&str]) -> anyhow::Result<bool> {
+    let build = with_huge_pages(cmd!(sh, "cargo test --no-run {packages...}"));
+    Ok(!runner.run("build", build.into(), Output::Live)?.has_failed)
+}
+
+fn rust_tests<'a>(sh: &'a Shell, filter: &str) -> Cmd<'a> {
+    subtask(sh, "rust-tests").env("TESTS", filter)
 }
 
 fn lints(runner: &Runner) -> anyhow::Result<()> {

@@ -52,6 +52,12 @@ pub(crate) fn own_program() -> PathBuf {
     format!("/proc/{}/exe", process::id()).into()
 }
 
+/// Lets rustc use transparent huge pages, which saves up to a sixth of its time. `build` must not
+/// run a server, whose allocator reads the same variable.
+pub(crate) fn with_huge_pages(build: Cmd<'_>) -> Cmd<'_> {
+    build.env("MALLOC_CONF", "thp:always,metadata_thp:always")
+}
+
 /// Returns the value of an option. An empty variable counts as absent, as it does in make.
 pub(crate) fn option(sh: &Shell, name: &str) -> Option<String> {
     sh.var(name).ok().filter(|value| !value.is_empty())

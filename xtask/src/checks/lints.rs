@@ -11,12 +11,13 @@ use crate::{
 };
 
 pub(crate) const TASKS: &[Task] = &[
-    task("lints", "licences, advisories, features, scripts and rustdoc", |sh| {
+    task("lints", "licences, advisories, features, scripts, rustdoc, clippy on all", |sh| {
         tools::setup(sh)?;
         dependencies(sh)?;
         features(sh)?;
         scripts(sh)?;
         cmd!(sh, "tests/clients/lint.sh").run()?;
+        cmd!(sh, "cargo clippy --workspace --all-targets -- -D warnings").run()?;
         let doc = cmd!(sh, "cargo doc --workspace --no-deps --document-private-items");
         Ok(doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links").run()?)
     }),

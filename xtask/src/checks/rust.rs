@@ -14,7 +14,7 @@ use crate::{
 pub(crate) const TASKS: &[Task] = &[
     task(
         "rust-tests",
-        "all that are not marked `long` (TESTS takes a nextest filter; SEED=1)",
+        "all that are not marked `long` (TESTS takes a nextest filter, PACKAGES cargo's flags; SEED=1)",
         |sh| {
             let tests = nextest(sh)?.env("PROPTEST_RNG_SEED", option_or(sh, "SEED", "1"));
             Ok(tests.args(flag(sh, "-E", "TESTS")).run()?)
@@ -110,7 +110,8 @@ pub(crate) const TASKS: &[Task] = &[
 const CLUSTER_TESTS: &str = "cluster:: --include-ignored --skip big_restart:: --test-threads=1";
 
 /// The crates that a simulation spends its time in, without their prefix `orrery-`.
-const SIMULATED: &str = "base raft-log storage store state-machine watch-hub raft node member";
+const SIMULATED: &str =
+    "proto raft-log storage tables state-machine watch-hub raft requests member";
 
 /// Runs the cells of the fault tests' matrix that have no stored result.
 pub(crate) fn matrix(sh: &Shell) -> anyhow::Result<()> {
@@ -121,7 +122,8 @@ pub(crate) fn matrix(sh: &Shell) -> anyhow::Result<()> {
 
 fn nextest(sh: &Shell) -> anyhow::Result<Cmd<'_>> {
     tools::setup(sh)?;
-    Ok(sh.cmd(tools::nextest(sh)?).args(["nextest", "run", "--workspace"]).quiet())
+    let packages = option_or(sh, "PACKAGES", "--workspace");
+    Ok(sh.cmd(tools::nextest(sh)?).args(["nextest", "run"]).args(packages.split(' ')).quiet())
 }
 
 /// Returns the command that runs the process tests with the words of `arguments`.
@@ -154,7 +156,9 @@ pub(crate) fn jepsen_program(sh: &Shell) -> anyhow::Result<PathBuf> {
     tools::setup(sh)?;
     tools::install(sh, tools::FAULT_TOOLS)?;
     let packages = ["jepsen", "clockshim", "workspace-hack"].map(|name| format!("-porrery-{name}"));
-    cmd!(sh, "cargo build --quiet {packages...}").quiet().run()?;
+    // Its checkers search many states.
+    let optimised = "--config=profile.dev.package.orrery-jepsen.opt-level=1";
+    cmd!(sh, "cargo build --quiet {optimised} {packages...}").quiet().run()?;
     Ok(target(sh, "debug/jepsen"))
 }
 
