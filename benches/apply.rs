@@ -1,12 +1,17 @@
 //! Benchmarks applying committed entries to an on-disk store: puts of new and existing keys, and
 //! compare-and-swap txns.
 
+#![expect(clippy::unwrap_used, reason = "a benchmark")]
+
 #[path = "stored/commands.rs"]
 mod commands;
 #[path = "stored/cpu_time.rs"]
 mod cpu_time;
 
-use base::proto::{
+use criterion::{
+    BatchSize, BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
+};
+use orrery_proto::{
     command::command::Operation,
     etcdserverpb::{
         Compare, RangeRequest, RequestOp, TxnRequest,
@@ -14,11 +19,8 @@ use base::proto::{
         request_op::Request,
     },
 };
-use criterion::{
-    BatchSize, BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
-};
-use state_machine::StateMachine;
-use storage::{Location, Storage};
+use orrery_state_machine::StateMachine;
+use orrery_storage::{Location, Storage};
 use tempfile::TempDir;
 
 use crate::{

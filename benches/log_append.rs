@@ -1,11 +1,13 @@
 //! Benchmarks durable Raft log appends on a real disk.
 
+#![expect(clippy::unwrap_used, reason = "a benchmark")]
+
 use std::{sync::mpsc, thread};
 
-use base::types::LogId;
 use bytes::Bytes;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use raft_log::{Entry, EntryKind, Log, Options, OsFs};
+use orrery_raft_log::{Entry, EntryKind, Log, Options, OsFs};
+use orrery_types::LogId;
 use tempfile::TempDir;
 
 /// Entries per append.

@@ -13,19 +13,16 @@ use crate::targets::{
     log_files::options,
     request::ONE_MESSAGE,
 };
-use api::grpc::method;
-use base::{
-    proto::{
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, LeaseGrantRequest, MemberAddRequest, PutRequest,
-            RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-            compare::TargetUnion, request_op, watch_request::RequestUnion,
-        },
-        peer,
+use orrery_api::grpc::method;
+use orrery_proto::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseGrantRequest, MemberAddRequest, PutRequest, RangeRequest,
+        RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, compare::TargetUnion, request_op,
+        watch_request::RequestUnion,
     },
-    types::{ClusterId, LogId, MemberId, TraceContext, Vote},
+    peer,
 };
-use raft::{
+use orrery_raft::{
     frame,
     message::{
         AppendReply, AppendRequest, Message, RemoteError, Reply, Request, SnapshotEnd,
@@ -34,7 +31,8 @@ use raft::{
     },
     transport::handshake::{Hello, HelloReply, Lane, Refusal},
 };
-use raft_log::{Entry, EntryKind, FaultyFs, FileSystem, Log};
+use orrery_raft_log::{Entry, EntryKind, FaultyFs, FileSystem, Log};
+use orrery_types::{ClusterId, LogId, MemberId, TraceContext, Vote};
 
 /// Environment variable naming the directory that a target writes its seeds to at startup.
 const SEEDS_DIR_ENV: &str = "ORRERY_FUZZ_SEEDS";
@@ -153,9 +151,10 @@ pub fn frame() -> Vec<Vec<u8>> {
     ];
     let trace = peer::Trace { position: 1, context: vec![7; 24].into() };
     let propose = peer::Propose { commands: vec!["one".into(), "two".into()], traces: vec![trace] };
-    let req = peer::Request { request: Some(peer::request::Request::Propose(propose)) };
+    let once = peer::ProposeOnce { propose: Some(propose), term: 2, ..Default::default() };
+    let req = peer::Request { request: Some(peer::request::Request::ProposeOnce(once)) };
     let resp = peer::ProposeReply { refused: vec![1], unknown: vec![2, 3], overloaded: true };
-    let resp = peer::Reply { reply: Some(peer::reply::Reply::Propose(resp)) };
+    let resp = peer::Reply { reply: Some(peer::reply::Reply::ProposeOnce(resp)) };
     let (prev, commit) = (Some(id), None);
     let traces = vec![(1, TraceContext::decode(&[7; 24]).expect("IDs are non-zero"))];
     let append = AppendRequest { vote, prev, entries, commit, traces };

@@ -1,27 +1,27 @@
 //! Reference model of the key space. It keeps a full map per revision, which is slow but obviously
 //! correct. Tests compare the real store against it.
 
+#![expect(clippy::unwrap_used, reason = "only tests use this")]
+
 use std::collections::BTreeMap;
 
-use base::{
-    proto::{
-        command::command::Operation,
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse, PutRequest,
-            PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest,
-            TxnResponse,
-            compare::{CompareResult, CompareTarget, TargetUnion},
-            range_request::{SortOrder, SortTarget},
-            request_op::Request,
-            response_op::Response,
-        },
-        mvccpb::KeyValue,
-    },
-    types::{KeyRange, LeaseId, Revision},
-};
 use bytes::Bytes;
 use imbl::OrdMap;
-use state_machine::{Compaction, Rejection, Reply};
+use orrery_proto::{
+    command::command::Operation,
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse, PutRequest,
+        PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest,
+        TxnResponse,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        response_op::Response,
+    },
+    mvccpb::KeyValue,
+};
+use orrery_state_machine::{Compaction, Rejection, Reply};
+use orrery_types::{KeyRange, LeaseId, Revision};
 
 /// A persistent map. Clones share structure, so each revision costs only its changes.
 pub type Map = OrdMap<Bytes, KeyValue>;

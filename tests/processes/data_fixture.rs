@@ -16,7 +16,7 @@ use etcd_client::{
     AlarmAction, AlarmOptions, AlarmType, Client, Error, GetOptions, LeaseGrantOptions,
     LeaseTimeToLiveOptions, Permission, PermissionType, PutOptions, UserAddOptions, WatchOptions,
 };
-use testkit::{
+use orrery_testkit::{
     members::{Cluster, Setup},
     wait::DEADLINE,
 };
@@ -200,19 +200,14 @@ async fn opens_data_dir_of_older_build() {
 }
 
 #[tokio::test]
-async fn store_format_conversion_round_trips() {
+async fn converted_store_opens_again() {
     let mut cluster = from_fixture().start().await;
     let expected = fs::read_to_string(fixture("txt")).unwrap();
     let current = cluster.data_dir(0).join("member/state/CURRENT");
     assert_eq!(fs::read_to_string(&current).unwrap(), "state-1 format 2\n");
-    for (flag, name) in [("--store-format=1", "state-2"), ("--store-format=2", "state-2 format 2")]
-    {
-        cluster.stop(0).await;
-        cluster.set_member_flags(0, &[flag]);
-        cluster.restart(&[0]).await.unwrap();
-        assert_eq!(dump(&mut as_root(&cluster).await).await.unwrap(), expected, "{flag}");
-        assert_eq!(fs::read_to_string(&current).unwrap().trim(), name);
-    }
+    cluster.stop(0).await;
+    cluster.restart(&[0]).await.unwrap();
+    assert_eq!(dump(&mut as_root(&cluster).await).await.unwrap(), expected);
 }
 
 /// Returns the path of the first log segment.
@@ -249,7 +244,7 @@ async fn rejects_data_dir_of_newer_format() {
     fs::write(&identity, before.replacen("\"format\": 1", "\"format\": 999", 1)).unwrap();
     cluster.restart(&[0]).await.unwrap_err();
     let log = cluster.log(0);
-    let newest = base::types::Format::NEWEST;
+    let newest = orrery_proto::Format::NEWEST;
     let msg = format!(
         "has format 999, and this release reads formats up to {newest}; start a newer release"
     );
@@ -280,7 +275,7 @@ async fn rejects_peer_with_newer_format() {
     let mut resp = Vec::new();
     // The member may close the connection with a reset.
     let _ = peer.read_to_end(&mut resp);
-    let prefix = [&b"\0orrery\n"[..], &base::types::Format::NEWEST.0.to_le_bytes()].concat();
+    let prefix = [&b"\0orrery\n"[..], &orrery_proto::Format::NEWEST.0.to_le_bytes()].concat();
     assert!(resp.starts_with(&prefix), "{resp:?}");
     let text = String::from_utf8_lossy(&resp);
     assert!(text.contains("its connections have a newer format"), "{text}");

@@ -21,12 +21,12 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use orrery_testkit::wait::{expect, until_blocking};
 use serde_json::Value;
 use tempfile::TempDir;
-use testkit::wait::{expect, until_blocking};
 
 fn command(dir: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(testkit::orrery());
+    let mut command = Command::new(orrery_testkit::orrery());
     // The user's environment must not leak into the members.
     command.env("ETCD_NAME", "somebody").env("HTTPS_PROXY", "http://127.0.0.1:1");
     command.current_dir(dir).stdin(Stdio::null()).args(arguments);
@@ -240,7 +240,7 @@ fn applies_rate_limits_from_file_and_flag() {
     let output = orrery(cluster.dir.path(), &["up", "--throughput", "450"]);
     assert!(text(&output.stderr).contains("in steps of 100") && !cluster.path("").exists());
     cluster.run(&["up", "--port=0", "--members-per-region=1", "-m=model.json", "--throughput=500"]);
-    let json = cluster.run(&["throughput", "show", "--output=json"]);
+    let json = cluster.run(&["rate-limit", "show", "--output=json"]);
     let containers = &serde_json::from_str::<Value>(&json).unwrap()["budgets"]["containers"];
     assert_eq!([&containers[0]["throughput"], &containers[1]["throughput"]], [400, 500]);
     let saved = &cluster.json("apimodel.json")["properties"]["databaseAccount"]["throughput"];

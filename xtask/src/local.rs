@@ -22,7 +22,7 @@ use xshell::{Shell, cmd};
 
 use crate::{
     rocksdb,
-    task::{Task, cache, option, subtask, target, task},
+    task::{Task, cache, option, subtask, target, task, with_huge_pages},
     tools::{self, go},
 };
 
@@ -51,7 +51,7 @@ pub(crate) const TASKS: &[Task] = &[
 
 /// The crates that requests spend their time in, without their prefix `orrery-`. The generic and
 /// `#[inline]` functions of other crates are optimized with them.
-const REQUEST_PATH: &str = "raft-log storage store state-machine watch-hub raft node api";
+const REQUEST_PATH: &str = "raft-log storage tables state-machine watch-hub raft requests api";
 
 /// The client and peer ports of `make cluster`, modelled on etcd's Procfile.
 const PORTS: [(u16, u16); 3] = [(2379, 2380), (22379, 22380), (32379, 32380)];
@@ -78,7 +78,8 @@ fn build(sh: &Shell) -> anyhow::Result<PathBuf> {
     prepare(sh)?;
     // The binary goes to a directory of its own, since tests may be running theirs.
     let dir = target(sh, "run");
-    cmd!(sh, "cargo build -p orrery -p orrery-workspace-hack --bin orrery --no-default-features")
+    with_huge_pages(cmd!(sh, "cargo build -p orrery -p orrery-workspace-hack --bin orrery"))
+        .arg("--no-default-features")
         .args(["--target-dir".as_ref(), dir.as_os_str()])
         .args(
             ["debug", "debug-assertions", "incremental"]

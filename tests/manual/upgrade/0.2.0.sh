@@ -1,18 +1,21 @@
 #!/bin/bash
 # With --members, mutual TLS, authentication and encryption.
 export VARIANT=production BOOTSTRAP=members
-upgrade_with_backup
 
-downgrade_under_load
-eventually has_upgraded 0
+status_says() {
+    { orrery status || true; } | tr -s '\n ' ' ' | grep "$1"
+}
 
-# Once a newer format is in use, a snapshot is the way back.
-upgrade_under_load
-eventually orrery capacity set --retention 1h
-eventually orrery read-mode set leader-lease
-json_matches '.downgrade | contains("restore a snapshot")' orrery upgrade check
-last=$(current_revision)
-all_keys "$last" >last.json
-ETCDCTL_ENDPOINTS=127.0.0.1:2379 etcdctl snapshot save last.db
-as_released orrery snapshot restore last.db --data-dir restored.orrery
-as_released assert_restored last.json "$last"
+# An operator who ignores the check gets the same advice from the members on both sides.
+upgrade_after_refusal() {
+    fails orrery upgrade check >refusal
+    grep 'upgrade to 0.3.0 first' refusal
+    stop_member m1
+    start_member m1
+    eventually grep -q 'run 0.3.0 on all members first' m1.log
+    eventually grep -q 'run 0.3.0 on all members first' m2.log m3.log
+    eventually status_says 'run 0.3.0 on all members first'
+    upgrade_stopped
+}
+
+upgrade_with_backup upgrade_after_refusal

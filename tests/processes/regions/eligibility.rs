@@ -5,7 +5,7 @@ use super::{
     EAST, JAPAN, Regions, WEST, configure, fail_over, failover, offline, online, priorities,
     recovery::wait_writable, regions, retry_change, start_three, wait_for, wait_leader_in,
 };
-use testkit::members::Cluster;
+use orrery_testkit::members::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn offline_region_does_not_lead() {
@@ -72,7 +72,7 @@ pub(crate) async fn wait_passive(cluster: &Cluster, i: usize) {
     let msg = "campaign eligibility changed";
     let is_passive = |log: &str| {
         let last = log.lines().rfind(|line| line.contains(msg));
-        last.is_some_and(|line| line.contains("\"may\":false"))
+        last.is_some_and(|line| line.contains("\"eligible\":false"))
     };
     cluster.wait_log_until(i, "that it does not campaign", is_passive).await;
 }

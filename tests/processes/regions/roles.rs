@@ -1,14 +1,14 @@
 //! Tests of read replicas (`--role=read`).
 
-use base::proto::region::{RegionsShowResponse, Role};
 use etcd_client::{
     EventType, GetOptions, LeaseTimeToLiveOptions, MemberAddOptions, PutOptions, WatchOptions,
     WatchStream,
 };
+use orrery_proto::region::{RegionsShowResponse, Role};
 use tokio::time::timeout;
 
 use super::{REGIONS, members::Cluster, regions, setup, tool_at, wait_for};
-use testkit::wait::{DEADLINE, expect, until};
+use orrery_testkit::wait::{DEADLINE, expect, until};
 
 const WESTUS: &str = "westus";
 
@@ -108,7 +108,7 @@ async fn read_replica_serves_while_isolated_and_never_votes() {
 /// Force-recovers from the replica alone, which must first restart as a voter.
 async fn recover_from_replica(cluster: &mut Cluster, reader: usize) {
     let recover = |cluster: &Cluster| {
-        let output = tool_at(&cluster.endpoint(reader), &["force-recover", "--accept-data-loss"]);
+        let output = tool_at(&cluster.endpoint(reader), &["recover", "--accept-data-loss"]);
         String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap()
     };
     let err = recover(cluster);

@@ -1,0 +1,442 @@
+//! The accept loop: connections, TLS and graceful shutdown.
+
+use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
+
+use axum::{
+    Router,
+    body::Body,
+    extract::{ConnectInfo, Request},
+    response::Response,
+    routing::future::RouteFuture,
+};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, Either, Map, OptionFuture},
+};
+use hyper::{body::Incoming, service::Service};
+use hyper_util::{
+    rt::{TokioIo, TokioTimer},
+    server::conn::auto::Builder,
+};
+use rustls::{ServerConfig, server::Acceptor};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    client_certificate::{ClientCertificate, EXPIRY_GRACE},
+    coalesce::CoalescingWriter,
+    connection_limit::{ConnectionLimiter, Slot},
+    drain::DrainOnDrop,
+    executor::{InlineExecutor, Spawner},
+    first_catch_up::{read_until_request, waiting_resumed},
+    go_away::LIMIT_EXCEEDED,
+    listener::{Listener, Socket},
+    socket::AcceptedSocket,
+};
+use crate::grpc::{CertificateName, GrpcRoutes, is_grpc};
+use orrery_concurrency::watch;
+use orrery_requests::{AuditEvent, Auditor, Client};
+use orrery_settings::Settings;
+
+/// TLS handshake timeout. Each handshake runs in its own task, so a slow one delays no other.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time for in-flight requests to finish on shutdown before their connections are closed. Equals
+/// etcd's request timeout: 5 s plus two election timeouts.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Delay after a failed accept, usually caused by running out of file descriptors.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// Per-connection limits and keepalive settings. Unlike etcd, hyper cannot reject clients that ping
+/// too often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HttpConfig {
+    /// Maximum concurrent HTTP/2 streams; `None` for no limit.
+    pub streams_max: Option<u32>,
+    /// Idle time before a keepalive ping; `None` disables pings.
+    pub ping_after: Option<Duration>,
+    pub ping_timeout: Duration,
+    /// Closes connections that do not start with a GET. gRPC clients then use another endpoint,
+    /// whereas they would pass an error status on to their callers.
+    pub is_get_only: bool,
+    /// What names the holder of a client certificate.
+    pub name_source: orrery_tls::NameSource,
+    /// Closes a connection when the client's certificate expires.
+    pub closes_at_expiry: bool,
+}
+
+impl From<&Settings> for HttpConfig {
+    fn from(settings: &Settings) -> HttpConfig {
+        let interval = settings.grpc_keepalive_interval;
+        let timeout = settings.grpc_keepalive_timeout;
+        // As in etcd, 0 for either setting disables pings.
+        let pings = !interval.is_zero() && !timeout.is_zero();
+        HttpConfig {
+            streams_max: Some(settings.max_concurrent_streams).filter(|max| *max < u32::MAX),
+            ping_after: pings.then_some(interval),
+            ping_timeout: timeout,
+            is_get_only: false,
+            name_source: orrery_tls::NameSource::CommonName,
+            closes_at_expiry: settings.close_on_cert_expiry,
+        }
+    }
+}
+
+/// Maximum streams that a client may open and reset before the server accepts them. Each RPC that
+/// times out while this member is too busy to read counts. Go's server has no such limit, so
+/// clients expect none; this value is far more than a socket buffer holds.
+const HTTP2_RESETS_PENDING_MAX: usize = 1_000_000;
+
+/// Flow control window of a stream.
+const HTTP2_STREAM_WINDOW_BYTES: u32 = 1 << 20;
+
+/// Flow control window of a connection. It is the HTTP/2 maximum so that, as in Go's server, one
+/// stream never blocks another. h2 also closes a connection whose unread DATA frames, counted at up
+/// to 256 bytes each, exceed half of this. That is 4 million frames; a full stream window holds
+/// 210,000 of the smallest messages.
+const HTTP2_CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+
+/// Maximum size of request headers, as in Go's server. Tokens and proxy headers can exceed hyper's
+/// default of 16 KiB.
+const HEADER_BYTES_MAX: u32 = (1 << 20) + 4096;
+
+/// Maximum header lines of an HTTP/1.1 request. Go has no limit; hyper allocates this many per
+/// request, and defaults to 100.
+const HEADER_LINES_MAX: usize = 4096;
+
+/// Returns the TLS config for each new connection, so that renewed certificates apply immediately.
+/// It offers `h2`, which gRPC clients require, and `http/1.1`.
+pub type TlsSource = Arc<dyn Fn() -> BoxFuture<'static, Arc<ServerConfig>> + Send + Sync>;
+
+/// The services of a listener: gRPC, and HTTP routes for all other requests.
+#[derive(Clone)]
+pub struct ListenerServices {
+    pub grpc: GrpcRoutes,
+    pub http: Router,
+}
+
+impl From<Router> for ListenerServices {
+    /// Serves both from one router.
+    fn from(router: Router) -> ListenerServices {
+        ListenerServices { grpc: router.clone().into(), http: router }
+    }
+}
+
+/// The response future of a router or of the fast path.
+type ResponseFuture = Either<RouteFuture<Infallible>, Map<BoxFuture<'static, Response>, WrapOk>>;
+type WrapOk = fn(Response) -> Result<Response, Infallible>;
+
+impl ListenerServices {
+    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
+        // `Service::call` needs a mutable router. Cloning one only copies a pointer.
+        if !is_grpc(&request) {
+            let request = request.map(DrainOnDrop::new);
+            return Either::Left(tower::Service::call(&mut self.http.clone(), request));
+        }
+        let attempt = match &self.grpc.fast_path {
+            Some(fast_path) => fast_path.try_serve(request),
+            None => Err(request.map(Body::new)),
+        };
+        match attempt {
+            Ok(future) => Either::Right(future.map(Ok as WrapOk)),
+            Err(req) => Either::Left(tower::Service::call(&mut self.grpc.router.clone(), req)),
+        }
+    }
+}
+
+/// The plaintext and TLS services of a listener. If both are set, the first byte of a connection
+/// selects one, as in etcd.
+#[derive(Clone, Default)]
+pub struct ServiceSet {
+    pub plain: Option<ListenerServices>,
+    pub secure: Option<(TlsSource, ListenerServices)>,
+    /// Takes failed TLS handshakes.
+    pub auditor: Option<Auditor>,
+    /// Whether TLS clients must wait for the [`first_catch_up`](super::first_catch_up()).
+    pub must_wait: Option<watch::Receiver<bool>>,
+}
+
+impl From<Router> for ServiceSet {
+    /// Serves everything from one router, without TLS.
+    fn from(router: Router) -> ServiceSet {
+        ServiceSet { plain: Some(router.into()), ..ServiceSet::default() }
+    }
+}
+
+/// Serves connections within `limiter`'s limit until `shutdown`. Returns once all have finished or
+/// been closed.
+pub fn serve(
+    listener: Listener,
+    services: ServiceSet,
+    config: HttpConfig,
+    limiter: ConnectionLimiter,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    // Boxed, because a future is otherwise compiled in each crate that polls it.
+    Box::pin(accept_loop(listener, services, config, limiter, shutdown))
+}
+
+async fn accept_loop(
+    listener: Listener,
+    services: ServiceSet,
+    config: HttpConfig,
+    limiter: ConnectionLimiter,
+    shutdown: CancellationToken,
+) {
+    let connections = TaskTracker::new();
+    let abort = CancellationToken::new();
+    let server = Server { services, config, shutdown: shutdown.clone(), abort: abort.clone() };
+    while let Some(accepted) = shutdown.run_until_cancelled(listener.next(&limiter)).await {
+        match accepted {
+            Ok((socket, slot)) => {
+                connections.spawn(server.clone().connection(socket, slot));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept connection");
+                sleep(ACCEPT_RETRY).await;
+            }
+        }
+    }
+    listener.close();
+    connections.close();
+    if timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
+        tracing::warn!(connections = connections.len(), "timed out draining connections");
+        abort.cancel();
+        connections.wait().await;
+    }
+}
+
+/// Shared by all connections of a listener.
+#[derive(Clone)]
+struct Server {
+    services: ServiceSet,
+    config: HttpConfig,
+    shutdown: CancellationToken,
+    abort: CancellationToken,
+}
+
+/// The TLS handshake record type. Starts every TLS connection and no plaintext one.
+const TLS_HANDSHAKE: u8 = 22;
+
+impl Server {
+    async fn connection(self, socket: Socket, slot: Slot) {
+        let Socket { stream, addr } = socket;
+        let mut socket = AcceptedSocket::new(stream, Arc::new(slot));
+        let ServiceSet { plain, secure, .. } = self.services.clone();
+        let is_secure = match (&plain, &secure) {
+            (Some(_), Some(_)) => {
+                let slot = socket.slot().clone();
+                let first = tokio::select! {
+                    first = socket.peek_byte() => first,
+                    () = slot.evicted() => return,
+                    () = self.shutdown.cancelled() => return,
+                };
+                matches!(first, Ok(Some(TLS_HANDSHAKE)))
+            }
+            (_, secure) => secure.is_some(),
+        };
+        match (plain, secure) {
+            (_, Some((tls, svc))) if is_secure => self.serve_tls(socket, tls, svc, addr).await,
+            // No wait for the first catch-up: the kubelet's gRPC probes, which never use TLS, would
+            // fail and restart the member.
+            (Some(svc), _) => self.serve_http(socket, svc, addr, None, None).await,
+            (None, _) => {}
+        }
+    }
+
+    async fn serve_tls(
+        self,
+        socket: AcceptedSocket,
+        tls: TlsSource,
+        svc: ListenerServices,
+        addr: Option<SocketAddr>,
+    ) {
+        let slot = socket.slot().clone();
+        let mut server_name = String::new();
+        let handshake = async {
+            let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
+            server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
+            start.into_stream(tls().await).await
+        };
+        let handshake =
+            orrery_tls::with_rejected_name(timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)));
+        let (handshake, name) = tokio::select! {
+            handshake = handshake => handshake,
+            () = slot.evicted() => return,
+            () = self.shutdown.cancelled() => return,
+        };
+        let error = match handshake {
+            Ok(Ok(socket)) => {
+                let client = ClientCertificate::read(socket.get_ref().1, &self.config);
+                // Also ends a WebSocket, which outlives its HTTP connection.
+                let end = client.as_ref().and_then(|client| client.expiry);
+                let socket =
+                    orrery_tls::Expiring::new(socket, end.map(|end| end.plus(EXPIRY_GRACE)));
+                let socket = AcceptedSocket::new(Box::new(socket), slot);
+                let must_wait = self.services.must_wait.clone();
+                return self.serve_http(socket, svc, addr, client, must_wait).await;
+            }
+            Ok(Err(error)) => error,
+            Err(_) => io::Error::new(io::ErrorKind::TimedOut, "i/o timeout"),
+        };
+        let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
+        let message = orrery_tls::go_error(&error);
+        // Load balancers probe a port by connecting and closing.
+        if error.kind() == io::ErrorKind::UnexpectedEof {
+            tracing::debug!(remote_addr, server_name, error = message, "{REJECTED}");
+        } else {
+            tracing::warn!(remote_addr, server_name, error = message, "{REJECTED}");
+            if let Some(auditor) = &self.services.auditor {
+                let event = AuditEvent { name: "tls-failed", error: message, ..Default::default() };
+                auditor.record(
+                    &Client { certificate: name.map(Into::into), address: addr },
+                    "",
+                    event,
+                );
+            }
+        }
+    }
+
+    async fn serve_http(
+        self,
+        mut socket: AcceptedSocket,
+        svc: ListenerServices,
+        addr: Option<SocketAddr>,
+        client: Option<ClientCertificate>,
+        must_wait: Option<watch::Receiver<bool>>,
+    ) {
+        if self.config.is_get_only {
+            let first = timeout(HANDSHAKE_TIMEOUT, socket.peek_byte());
+            let Some(Ok(Ok(Some(b'G')))) = self.shutdown.run_until_cancelled(first).await else {
+                return;
+            };
+        }
+        let slot = socket.slot().clone();
+        let consumed = match must_wait.clone() {
+            Some(must_wait) => tokio::select! {
+                consumed = read_until_request(&mut socket, must_wait) => consumed,
+                () = slot.evicted() => return,
+            },
+            None => Vec::new(),
+        };
+        let (client, expiry) = client.map(|client| (client.name, client.expiry)).unzip();
+        let service = ConnService { svc, addr, client, slot: slot.clone() };
+        let spawner = Spawner::default();
+        let builder = builder(self.config, spawner.clone());
+        let mut rpcs = InlineExecutor::new(spawner);
+        let socket =
+            TokioIo::new(CoalescingWriter::new(socket.with_authority_filter(consumed), addr));
+        let connection = builder.serve_connection_with_upgrades(socket, service);
+        let mut connection = std::pin::pin!(connection);
+        let must_close = async {
+            tokio::select! {
+                () = self.shutdown.cancelled() => (),
+                Some(()) = waiting_resumed(must_wait) => (),
+            }
+        };
+        let outcome = tokio::select! {
+            outcome = rpcs.run(connection.as_mut()) => outcome,
+            () = must_close => {
+                connection.as_mut().graceful_shutdown();
+                tokio::select! {
+                    outcome = rpcs.run(connection.as_mut()) => outcome,
+                    () = self.abort.cancelled() => return,
+                }
+            }
+            Some(()) = OptionFuture::from(expiry.flatten().map(orrery_tls::Expiry::wait)) => {
+                let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
+                tracing::info!(remote_addr, "closing a connection whose client certificate expired");
+                connection.as_mut().graceful_shutdown();
+                timeout(EXPIRY_GRACE, rpcs.run(connection.as_mut())).await.unwrap_or(Ok(()))
+            }
+            // Queued RPCs have not started, so the client can safely retry them elsewhere.
+            () = slot.evicted() => {
+                if slot.has_queued_rpcs() {
+                    return;
+                }
+                connection.as_mut().graceful_shutdown();
+                let finished = timeout(DRAIN_TIMEOUT, rpcs.run(connection.as_mut())).await;
+                finished.unwrap_or(Ok(()))
+            }
+        };
+        let Err(error) = outcome else { return };
+        if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
+            let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
+            tracing::warn!(remote_addr, limit = "header_too_large", "{LIMIT_EXCEEDED}");
+        } else {
+            tracing::debug!(error, "connection closed with error");
+        }
+    }
+}
+
+/// The hyper service of one connection. Adds the client's address and certificate name, if any, to
+/// each request.
+struct ConnService {
+    svc: ListenerServices,
+    addr: Option<SocketAddr>,
+    client: Option<CertificateName>,
+    slot: Arc<Slot>,
+}
+
+impl Service<Request<Incoming>> for ConnService {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = Either<ResponseFuture, BoxFuture<'static, Result<Response, Infallible>>>;
+
+    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
+        if let Some(addr) = self.addr {
+            request.extensions_mut().insert(ConnectInfo(addr));
+        }
+        if let Some(client) = &self.client {
+            request.extensions_mut().insert(client.clone());
+        }
+        if self.slot.has_permit() || is_probe(&request) || self.slot.try_acquire() {
+            return Either::Left(self.svc.call(request));
+        }
+        let svc = self.svc.clone();
+        let slot = self.slot.clone();
+        Either::Right(Box::pin(async move {
+            slot.acquire().await;
+            svc.call(request).await
+        }))
+    }
+}
+
+/// Returns whether a request needs no RPC permit: the gRPC health check and all non-gateway HTTP.
+fn is_probe(request: &Request<Incoming>) -> bool {
+    let path = request.uri().path();
+    if is_grpc(request) { path == "/grpc.health.v1.Health/Check" } else { !path.starts_with("/v3") }
+}
+
+/// Identical to etcd's log message.
+const REJECTED: &str = "rejected connection on client endpoint";
+
+/// Configures a server that detects HTTP/2 or HTTP/1.1 from the client's first bytes.
+fn builder(config: HttpConfig, spawner: Spawner) -> Builder<Spawner> {
+    let mut builder = Builder::new(spawner);
+    // As in etcd, idle connections do not time out.
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(None)
+        .max_headers(HEADER_LINES_MAX)
+        .max_buf_size(HEADER_BYTES_MAX as usize);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_concurrent_streams(config.streams_max)
+        .max_pending_accept_reset_streams(HTTP2_RESETS_PENDING_MAX)
+        // h2 counts these over a connection's lifetime, so a long-lived one would hit any limit.
+        .max_local_error_reset_streams(None)
+        .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_CONNECTION_WINDOW_BYTES)
+        .keep_alive_interval(config.ping_after)
+        .keep_alive_timeout(config.ping_timeout);
+    builder
+}
+
+#[cfg(test)]
+mod tests;

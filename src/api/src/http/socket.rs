@@ -1,0 +1,131 @@
+//! An accepted socket that holds a connection slot while it is open.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+
+use super::{authority::AuthorityFilter, connection_limit::Slot};
+use orrery_net::Stream;
+
+/// The socket owns its slot because a connection upgraded to a WebSocket outlives the task that
+/// accepted it.
+pub(super) struct AcceptedSocket {
+    socket: Stream,
+    ahead: ReadAhead,
+    slot: Arc<Slot>,
+}
+
+/// Bytes read from the socket but not yet returned to the reader.
+enum ReadAhead {
+    Empty,
+    /// A peeked byte.
+    Byte(u8),
+    Filter(Box<AuthorityFilter>),
+}
+
+impl AcceptedSocket {
+    pub(super) fn new(socket: Stream, slot: Arc<Slot>) -> AcceptedSocket {
+        AcceptedSocket { socket, ahead: ReadAhead::Empty, slot }
+    }
+
+    pub(super) fn slot(&self) -> &Arc<Slot> {
+        &self.slot
+    }
+
+    /// Returns the first byte without consuming it, or `None` if the client closes the connection
+    /// before sending anything.
+    pub(super) async fn peek_byte(&mut self) -> io::Result<Option<u8>> {
+        let mut byte = [0];
+        if self.socket.read(&mut byte).await? == 0 {
+            return Ok(None);
+        }
+        self.ahead = ReadAhead::Byte(byte[0]);
+        Ok(Some(byte[0]))
+    }
+
+    /// Strips invalid `:authority` headers from incoming requests. See [`AuthorityFilter`].
+    /// `consumed` is what has been read from this socket so far, and is read again.
+    pub(super) fn with_authority_filter(mut self, consumed: Vec<u8>) -> AcceptedSocket {
+        let mut filter = Box::new(AuthorityFilter::default());
+        if !consumed.is_empty() {
+            filter.push(&consumed);
+        }
+        if let ReadAhead::Byte(byte) = self.ahead {
+            filter.push(&[byte]);
+        }
+        self.ahead = ReadAhead::Filter(filter);
+        self
+    }
+}
+
+impl AsyncRead for AcceptedSocket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let AcceptedSocket { socket, ahead, .. } = self.get_mut();
+        let mut socket = Pin::new(socket);
+        match ahead {
+            ReadAhead::Byte(byte) if buf.remaining() > 0 => {
+                buf.put_slice(&[*byte]);
+                *ahead = ReadAhead::Empty;
+                return Poll::Ready(Ok(()));
+            }
+            ReadAhead::Filter(authority) => {
+                let start = buf.filled().len();
+                authority.read(buf);
+                while buf.filled().len() == start {
+                    ready!(socket.as_mut().poll_read(cx, buf))?;
+                    if buf.filled().len() == start {
+                        break; // EOF
+                    }
+                    let unchanged = authority.filter(&buf.filled()[start..]);
+                    buf.set_filled(start + unchanged);
+                    authority.read(buf);
+                }
+                if authority.is_finished() {
+                    *ahead = ReadAhead::Empty;
+                }
+                return Poll::Ready(Ok(()));
+            }
+            ReadAhead::Empty | ReadAhead::Byte(_) => {}
+        }
+        socket.poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for AcceptedSocket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}

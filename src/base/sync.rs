@@ -1,3 +1,0 @@
-//! Task synchronisation primitives.
-
-pub mod watch;

@@ -1,0 +1,166 @@
+//! Gateway RPCs over WebSocket, for browsers, which cannot read a response while still sending.
+//! Each incoming message is a chunk of the request body, and each response line is sent as a
+//! message.
+
+use std::{convert::Infallible, sync::Arc};
+
+use axum::{
+    body::Body,
+    extract::{
+        FromRequestParts, Request,
+        ws::{Message, WebSocket, WebSocketUpgrade},
+    },
+    http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, header},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use futures::{SinkExt, StreamExt, stream::SplitStream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{Arity, Gateway, whole_line};
+use orrery_api::compute;
+
+/// Messages read ahead of the RPC. Further messages stay in the socket.
+const READ_AHEAD: usize = 1;
+
+/// Headers of the upgrade request that are forwarded to the RPC.
+const FORWARDED: [HeaderName; 2] = [header::ORIGIN, header::REFERER];
+
+pub(super) fn is_upgrade(headers: &HeaderMap) -> bool {
+    let has = |name: HeaderName, token: &str| {
+        let values = headers.get_all(name).into_iter();
+        let mut tokens = values.filter_map(|value| value.to_str().ok()).flat_map(|s| s.split(','));
+        tokens.any(|s| s.trim().eq_ignore_ascii_case(token))
+    };
+    has(header::CONNECTION, "upgrade") && has(header::UPGRADE, "websocket")
+}
+
+pub(super) async fn handle(gateway: Arc<Gateway>, request: Request) -> Response {
+    let (mut parts, _) = request.into_parts();
+    let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
+        Ok(upgrade) => upgrade,
+        Err(rejection) => return rejection.into_response(),
+    };
+    let mut call = Request::new(Body::empty());
+    *call.uri_mut() = parts.uri;
+    *call.extensions_mut() = parts.extensions;
+    *call.method_mut() = Verb::POST;
+    *call.headers_mut() = forwarded(&parts.headers);
+    // The subprotocol carries the token, because it is the only header that browsers can set.
+    upgrade
+        .protocols(["Bearer"])
+        .max_message_size(gateway.json_bytes_max)
+        .on_upgrade(move |socket| relay(gateway, call, socket))
+}
+
+fn forwarded(headers: &HeaderMap) -> HeaderMap {
+    let mut forwarded = HeaderMap::new();
+    for name in FORWARDED {
+        if let Some(value) = headers.get(&name) {
+            forwarded.insert(name, value.clone());
+        }
+    }
+    if let Some(authorization) = cookie(headers).or_else(|| protocol(headers))
+        && let Ok(authorization) = HeaderValue::try_from(format!("Bearer {authorization}"))
+    {
+        forwarded.insert(header::AUTHORIZATION, authorization);
+    }
+    forwarded
+}
+
+/// Returns the token that follows `Bearer,` in the subprotocol header.
+fn protocol(headers: &HeaderMap) -> Option<&str> {
+    let protocol = headers.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
+    Some(protocol.split_once("Bearer,")?.1.trim_matches(' '))
+}
+
+fn cookie(headers: &HeaderMap) -> Option<&str> {
+    let cookies = headers.get_all(header::COOKIE).into_iter().filter_map(|s| s.to_str().ok());
+    let mut pairs = cookies.flat_map(|s| s.split(';')).filter_map(|s| s.split_once('='));
+    pairs.find(|(name, _)| name.trim() == "token").map(|(_, value)| value.trim())
+}
+
+/// Relays messages until the response ends or the client disconnects.
+async fn relay(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
+    let (mut sink, mut source) = socket.split();
+    let (tx, rx) = mpsc::channel(READ_AHEAD);
+    *call.body_mut() = match gateway.methods.get(call.uri().path()).map(|method| method.input) {
+        Some(Arity::Stream) => Body::from_stream(ReceiverStream::new(rx).map(Ok::<_, Infallible>)),
+        Some(Arity::One) => Body::from(next(&mut source).await.unwrap_or_default()),
+        None => Body::empty(),
+    };
+    let send = async {
+        let mut lines = gateway.handle(call).await.into_body().into_data_stream();
+        while let Some((line, _memory)) = whole_line::next(&mut lines).await {
+            let text =
+                compute::run_sized(line.len(), move || String::from_utf8(line).unwrap_or_default());
+            if sink.send(Message::Text(text.await.into())).await.is_err() {
+                return;
+            }
+        }
+        // The client may have disconnected already.
+        let _ = sink.close().await;
+    };
+    let receive = async {
+        while let Some(chunk) = next(&mut source).await {
+            // Messages that arrive after the RPC has ended are ignored.
+            let _ = tx.send(chunk).await;
+        }
+    };
+    tokio::select! {
+        () = send => {}
+        () = receive => {}
+    }
+}
+
+/// Returns the next request line, or `None` once the client has disconnected.
+async fn next(source: &mut SplitStream<WebSocket>) -> Option<Bytes> {
+    loop {
+        let chunk = match source.next().await?.ok()? {
+            Message::Text(text) => Bytes::from(text),
+            Message::Binary(bytes) => bytes,
+            Message::Ping(_) | Message::Pong(_) => continue,
+            Message::Close(_) => return None,
+        };
+        return Some([chunk.as_ref(), b"\n"].concat().into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+        let pair = |(name, value): &(&'static str, &'static str)| {
+            (HeaderName::from_static(name), HeaderValue::from_static(value))
+        };
+        pairs.iter().map(pair).collect()
+    }
+
+    #[test]
+    fn upgrade_requires_both_headers() {
+        let upgrade = [("connection", "keep-alive, Upgrade"), ("upgrade", "WebSocket")];
+        assert!(is_upgrade(&headers(&upgrade)));
+        assert!(!is_upgrade(&headers(&upgrade[..1])));
+        assert!(!is_upgrade(&headers(&[("connection", "Upgrade"), ("upgrade", "h2c")])));
+    }
+
+    #[test]
+    fn reads_token_from_subprotocol_or_cookie() {
+        for (input, token) in [
+            (vec![("sec-websocket-protocol", "Bearer, a.7")], Some("Bearer a.7")),
+            (vec![("sec-websocket-protocol", "Bearer,a.7")], Some("Bearer a.7")),
+            (vec![("cookie", "x=y; token=b.8")], Some("Bearer b.8")),
+            (
+                vec![("sec-websocket-protocol", "Bearer, a.7"), ("cookie", "token=b.8")],
+                Some("Bearer b.8"),
+            ),
+            (vec![("sec-websocket-protocol", "chat"), ("x-y", "z")], None),
+        ] {
+            let actual = forwarded(&headers(&input));
+            let token = token.map(HeaderValue::from_static);
+            assert_eq!(actual.get(header::AUTHORIZATION), token.as_ref(), "{input:?}");
+        }
+    }
+}
