@@ -1,7 +1,7 @@
 //! Checks row lookups against a `BTreeMap` model: through a batch, in the backlog, in the
 //! memtable, in SSTs on several levels and after reopening.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -9,10 +9,10 @@ use tempfile::TempDir;
 
 use super::open;
 use crate::{
-    Caching, Locality, Location, Rows, Storage,
+    BulkDeletion, Caching, KeyList, Locality, Location, Rows, Storage,
     tables::{self, Table},
 };
-use orrery_types::Revision;
+use orrery_types::{Revision, SubRevision};
 
 /// Keys that are prefixes of each other, are adjacent, or contain bytes that need escaping.
 const KEYS: [&[u8]; 12] = [
@@ -199,6 +199,23 @@ fn deferred_batches_are_written_once_they_exceed_the_limit() {
         storage.may_stall_writes()
     });
     assert_eq!(is_queued, [true, true, false, true]);
+}
+
+#[test]
+fn bulk_deletions_are_written_once_they_have_too_many_layers() {
+    let storage = Storage::open(Location::Memory).unwrap();
+    let _task = storage.backlog_task();
+    let is_queued = Vec::from_iter((2..100).map(|revision| {
+        let mut keys = KeyList::default();
+        keys.push(b"key", None);
+        let first = SubRevision { main: Revision::from_wire(revision).unwrap(), sub: 0 };
+        let snapshot = storage.snapshot();
+        let mut batch = snapshot.batch();
+        batch.delete_keys(Arc::new(BulkDeletion::new(keys, first, Vec::from)));
+        batch.write().unwrap();
+        storage.may_stall_writes()
+    }));
+    assert!(is_queued[0] && is_queued.contains(&false), "{is_queued:?}");
 }
 
 /// Writes one batch and checks it after each of its changes.
