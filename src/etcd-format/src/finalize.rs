@@ -10,7 +10,7 @@ use orrery_proto::{
 };
 use orrery_storage::{
     Batch, Rows, Storage,
-    tables::{MetaKey, Table},
+    tables::{AtRestore, MetaKey, Table},
 };
 use orrery_tables::{
     alarm::{Alarm, Alarms},
@@ -25,19 +25,6 @@ use orrery_types::{ClusterId, LogId, Revision, SubRevision};
 /// Tables that belong to the old cluster: its members and migrations.
 const CLUSTER_TABLES: [Table; 4] =
     [Table::Members, Table::RemovedMembers, Table::MemberLabels, Table::Connections];
-
-/// Meta keys that belong to the old cluster: its cluster-wide settings and standby state.
-const CLUSTER_META_KEYS: [MetaKey; 9] = [
-    MetaKey::ClusterVersion,
-    MetaKey::Downgrade,
-    MetaKey::RegionPolicy,
-    MetaKey::Timing,
-    MetaKey::CommandFormat,
-    MetaKey::FormerClusters,
-    MetaKey::Standby,
-    MetaKey::WantedMembers,
-    MetaKey::ReadMode,
-];
 
 /// Amount to add to the revision, so that clients never see it decrease. All earlier revisions are
 /// marked compacted.
@@ -106,7 +93,11 @@ pub fn reset_cluster(
             rows.step()?;
         }
     }
-    CLUSTER_META_KEYS.iter().for_each(|row| batch.delete(Table::Meta, &row.key()));
+    for (row, _, at_restore) in MetaKey::ALL {
+        if *at_restore == AtRestore::Drop {
+            batch.delete(Table::Meta, &row.key());
+        }
+    }
     batch.write()?;
     let term = snapshot.position()?.applied.map_or(0, |id| id.term);
     finalize(storage, term.max(table::min_term(&snapshot)?), bump, spec)

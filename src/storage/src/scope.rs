@@ -2,7 +2,7 @@
 
 use super::{
     raw_iterator::RawIterator,
-    tables::{MetaKey, Table},
+    tables::{MetaKey, Subject, Table},
 };
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,20 +14,6 @@ pub enum Scope {
     /// Everything except source cluster connections, which hold credentials.
     Backup,
 }
-
-/// The [`Table::Meta`] rows that describe client data.
-const CLIENT_META_KEYS: [MetaKey; 10] = [
-    MetaKey::Head,
-    MetaKey::Compaction,
-    MetaKey::Auth,
-    MetaKey::Standby,
-    MetaKey::Budgets,
-    MetaKey::History,
-    MetaKey::LimitUsage,
-    MetaKey::AuditConfig,
-    MetaKey::AuditPosition,
-    MetaKey::Capacity,
-];
 
 impl Scope {
     /// Returns true if the row with this full key is in scope.
@@ -55,7 +41,9 @@ fn is_cluster_row(key: &[u8]) -> bool {
     let Some((id, row)) = key.split_first() else { return false };
     let table = Table::ALL.iter().find(|(table, _)| *table as u8 == *id);
     match table {
-        Some((Table::Meta, _)) => !CLIENT_META_KEYS.iter().any(|k| k.key() == *row),
+        Some((Table::Meta, _)) => !MetaKey::ALL
+            .iter()
+            .any(|(key, subject, _)| key.key() == *row && *subject == Subject::Clients),
         Some((Table::Members | Table::RemovedMembers | Table::Alarms | Table::MemberLabels, _)) => {
             true
         }

@@ -4,6 +4,10 @@
 //! All ids here are stored on disk and must never change. Integers in keys are big-endian, so that
 //! rows sort numerically; integers in values are LEB128 varints.
 
+mod meta_key;
+
+pub use meta_key::{AtRestore, MetaKey, Subject};
+
 use crate::Error;
 use orrery_types::{LeaseId, LogId, MemberId, Revision, SubRevision};
 
@@ -80,68 +84,6 @@ impl Table {
         full.push(self as u8);
         full.extend_from_slice(key);
         full
-    }
-}
-
-/// The rows of [`Table::Meta`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum MetaKey {
-    /// [`FORMAT`], a u64.
-    Format = 0,
-    /// The last applied entry: a [`LogId`] as 3 u64s.
-    Applied = 1,
-    /// The latest Raft membership: its entry's [`LogId`] as 3 u64s, then the Raft layer's encoding.
-    Membership = 2,
-    /// [`HeadRow`].
-    Head = 3,
-    /// [`CompactionRow`]. Local progress, which may differ between members.
-    Compaction = 4,
-    /// A u64, set at bootstrap.
-    ClusterId = 5,
-    /// Authentication enabled (0 or 1), then the auth revision (u64).
-    Auth = 6,
-    /// The cluster version as a string such as `3.7.0`; absent until decided.
-    ClusterVersion = 7,
-    /// The downgrade target version as a string; absent unless a downgrade is in progress.
-    Downgrade = 8,
-    /// The region policy, an `orrery.Account`; absent until configured.
-    RegionPolicy = 9,
-    /// The election timing, an `orrery.Timing`; absent until decided.
-    Timing = 12,
-    /// The newest command format allowed in the log, a u16; absent for the first format.
-    CommandFormat = 13,
-    /// The cluster ids before each forced recovery, as u64s, oldest first; absent if there were
-    /// none.
-    FormerClusters = 16,
-    /// An `orrery.Standby`; absent if this cluster was never a standby.
-    Standby = 17,
-    /// An `orrery.BudgetsSet`; absent if rate limits were never configured.
-    Budgets = 18,
-    /// The minimum term in response headers, a u64; absent unless the state was restored or
-    /// adopted.
-    MinTerm = 19,
-    /// An `orrery.HistoryIdentity`; absent on a member that ran an earlier release when the history
-    /// began.
-    History = 20,
-    /// An `orrery.LimitUsage`. Earlier releases do not update it, so it is valid only for the
-    /// revision and configuration version that it records.
-    LimitUsage = 21,
-    /// An `orrery.WantedSet`; absent unless a list of wanted members is set.
-    WantedMembers = 22,
-    /// An `orrery.AuditSet`; absent if auditing was never enabled.
-    AuditConfig = 23,
-    /// An `orrery.AuditPosition`; absent if auditing was never enabled.
-    AuditPosition = 24,
-    /// An `orrery.Capacity`; absent if it was never set.
-    Capacity = 25,
-    /// An `orrery.ReadModeSet`; absent if it was never set.
-    ReadMode = 26,
-}
-
-impl MetaKey {
-    pub fn key(self) -> [u8; 1] {
-        [self as u8]
     }
 }
 

@@ -120,21 +120,17 @@ impl Method {
     }
 
     /// Returns whether the audit log names each caller: the method administers the cluster, or
-    /// returns all of its data.
+    /// returns all of its data. That is assumed of every method that is not listed here.
     pub(crate) fn is_administrative(&self) -> bool {
-        match self.service {
-            CLUSTER | REGIONS | CLUSTERS | THROUGHPUT => {
-                !matches!(self.name, "MemberList" | "Show" | "List")
-            }
-            MAINTENANCE => {
-                matches!(self.name, "Defragment" | "Snapshot" | "MoveLeader" | "Downgrade")
-            }
-            CARE => matches!(
-                self.name,
-                "SetMembers" | "SetAudit" | "RotateKeys" | "SetCapacity" | "SetReadMode"
-            ),
-            _ => false,
-        }
+        !matches!(
+            (self.service, self.name),
+            (KV | WATCH | LEASE | AUTH | LOCK | ELECTION | DIAGNOSIS | HEALTH, _)
+                | (CLUSTER, "MemberList")
+                | (REGIONS | THROUGHPUT, "Show")
+                | (CLUSTERS, "List")
+                | (MAINTENANCE, "Alarm" | "Status" | "Hash" | "HashKV")
+                | (CARE, "Status" | "Resolve" | "History" | "Blame" | "CheckClocks")
+        )
     }
 
     pub(crate) fn retry_policy(&self) -> RetryPolicy {
