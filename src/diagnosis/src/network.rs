@@ -165,6 +165,10 @@ fn unreachable(cluster: &Cluster<'_>) -> Vec<Finding> {
     let findings = groups.into_iter().map(|((_, cause, is_new), (group, error))| {
         let (code, _, fix) = explain(cause);
         let mut fix = fix.to_owned();
+        // The others have a quorum without it, so they need not return.
+        if cause == Cause::OlderRelease && cluster.leader != 0 {
+            fix = "Upgrade to 0.3.0 first.".to_owned();
+        }
         if is_silent(cause) && cluster.leader != 0 {
             fix += &removal(cluster, &group);
         }

@@ -169,7 +169,9 @@ fn layout(cluster: &Cluster<'_>) -> Vec<Finding> {
 fn releases(cluster: &Cluster<'_>) -> Option<Finding> {
     let releases: BTreeSet<&str> =
         cluster.reporting().map(|(_, report)| &*report.release).collect();
-    if releases.len() < 2 {
+    // A refusal has its own finding, with other advice.
+    let mut links = cluster.reporting().flat_map(|(_, report)| &report.links);
+    if releases.len() < 2 || links.any(|link| link.cause() == Cause::OlderRelease) {
         return None;
     }
     let message =

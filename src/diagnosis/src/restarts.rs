@@ -45,6 +45,9 @@ pub(super) fn defer_advice(cluster: &Cluster<'_>, findings: &mut [Finding]) {
         return;
     };
     for finding in findings.iter_mut().filter(|finding| ADVISE_RESTART.contains(&finding.code)) {
-        finding.fix.insert_str(0, condition);
+        // A member that is refused for its release is not up until the advice is followed.
+        if (finding.code, finding.severity) != (Code::ReleasesDiffer, Warning) {
+            finding.fix.insert_str(0, condition);
+        }
     }
 }

@@ -104,6 +104,25 @@ fn names_a_member_whose_release_lacks_the_format_in_use() {
 }
 
 #[test]
+fn upgraded_members_return_only_if_they_lack_a_quorum() {
+    let fixes = |older: &[u64], leader| {
+        let mut observation = without(older, "refused");
+        observation.reports[0].release = "0.4.0".into();
+        for report in &mut observation.reports {
+            report.leader = leader;
+            let links = report.links.iter_mut().filter(|link| older.contains(&link.member));
+            links.for_each(|link| link.set_cause(FailureCause::OlderRelease));
+        }
+        let findings = observation.assess().findings.into_iter();
+        Vec::from_iter(findings.filter(|it| it.code == Code::ReleasesDiffer).map(|it| it.fix))
+    };
+    assert_eq!(fixes(&[3], 1), ["Upgrade to 0.3.0 first."]);
+    let without_quorum = fixes(&[3, 4, 5], 0);
+    assert!(!without_quorum.is_empty());
+    assert!(without_quorum.iter().all(|fix| fix.starts_with("Return the upgraded members")));
+}
+
+#[test]
 fn names_unreachable_members_and_the_failed_step() {
     let refused = "c: not running (connection refused). Start the process. If it is gone for good: \
                    `orrery members set a,b,e,d`";
