@@ -363,7 +363,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Cluster {{ $labels.job }} is out of sync with its migration source.
+          summary: Cluster {{ $labels.job }} has diverged from its migration source.
           description: >-
             Cutover and rollback are unavailable. Run `orrery migrate show` for the cause and for
             any direct writes to the source.

@@ -47,7 +47,7 @@ pub(crate) struct ReverseSyncState {
     pub(crate) synced: Option<i64>,
     /// The last revision confirmed on the source, which need not be compared again.
     pub(crate) confirmed: i64,
-    /// Like `confirmed`, but retained after the source falls out of sync.
+    /// Like `confirmed`, but retained after the source diverges.
     pub(crate) common: i64,
     /// The compact revision and auth state last pushed to the source.
     pub(crate) pushed_compact: i64,

@@ -180,7 +180,7 @@ impl SyncTask {
         }
         self.progress.send_modify(|progress| {
             if progress.error != text {
-                warn!(name, reason = text, "source cluster is out of sync");
+                warn!(name, reason = text, "source cluster has diverged");
             }
             progress.error.clone_from(&text);
             (progress.reverse.synced, progress.reverse.pushed_compact) = (None, 0);

@@ -178,7 +178,7 @@ fn standby(standby: &StandbyReport) -> [(&'static str, String); 5] {
     [
         ("State", format!("{}{mode}, at revision {revision}{behind}", stage(standby))),
         ("Prefix", standby.prefix.clone()),
-        ("Trouble", standby.trouble.clone()),
+        ("Error", standby.trouble.clone()),
         ("Snapshot", copy.unwrap_or_default()),
         (label, compared.unwrap_or_default()),
     ]

@@ -122,7 +122,7 @@ pub(crate) fn diverged(standby: &Standby, loss: Option<String>) -> String {
         )
     } else {
         format!(
-            "{name} is out of sync ({divergence}); {first}restore its members from a snapshot of \
+            "{name} has diverged ({divergence}); {first}restore its members from a snapshot of \
              this cluster to resume syncing"
         )
     }

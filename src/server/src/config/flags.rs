@@ -290,5 +290,5 @@ const ORRERY_FLAGS: &[Flag] = &[
         "Path to a shared secret that members need to join, even with a peer certificate. Permits \
          joins by itself."),
     flag(Recovery, "rebuild-source-with", Text, "", Active,
-        "Executable that restores a migration's source cluster from a snapshot if it falls out of sync after cutover."),
+        "Executable that restores a migration's source cluster from a snapshot if it diverges after cutover."),
 ];
