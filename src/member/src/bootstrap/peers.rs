@@ -34,6 +34,8 @@ pub(crate) struct MemberFilter {
     storage: Storage,
     /// Set before any peer connection is accepted.
     participants: OnceLock<watch::Receiver<BTreeSet<MemberId>>>,
+    /// Whether this start has made the member the only one of a new cluster.
+    is_forced: bool,
     /// Signalled when a peer reports that this member no longer belongs to the cluster.
     exit: watch::Sender<Option<ExitReason>>,
 }
@@ -45,7 +47,19 @@ impl MemberFilter {
         storage: Storage,
         exit: watch::Sender<Option<ExitReason>>,
     ) -> MemberFilter {
-        MemberFilter { own, members, storage, participants: OnceLock::new(), exit }
+        MemberFilter {
+            own,
+            members,
+            storage,
+            participants: OnceLock::new(),
+            is_forced: false,
+            exit,
+        }
+    }
+
+    /// Sets whether this start has removed all other members by force.
+    pub(crate) fn forced(self, is_forced: bool) -> MemberFilter {
+        MemberFilter { is_forced, ..self }
     }
 
     pub(crate) fn set_participants(&self, participants: watch::Receiver<BTreeSet<MemberId>>) {
@@ -104,7 +118,9 @@ impl PeerFilter for MemberFilter {
             | Refusal::OlderRelease
             | Refusal::Other(_) => return,
         };
-        if !self.may_predate_restore(peer, incarnation) {
+        // The former members are dialled until their removal has been applied.
+        let was_left_behind = self.is_forced && !self.is_participant(peer);
+        if !was_left_behind && !self.may_predate_restore(peer, incarnation) {
             self.exit.send_replace(Some(reason));
         }
     }
@@ -228,6 +244,18 @@ mod tests {
         check(Refusal::WrongIncarnation, Some(ExitReason::DataLost));
         check(Refusal::ClusterRecovered, Some(ExitReason::Excluded));
         check(Refusal::WrongCluster, None);
+    }
+
+    #[test]
+    fn forced_member_heeds_only_members_of_its_new_cluster() {
+        for refusal in [Refusal::RemovedMember, Refusal::ClusterRecovered] {
+            let (filter, exit_rx) = filter();
+            let filter = filter.forced(true);
+            filter.on_refused(MemberId(3), 33, &refusal);
+            assert_eq!(*exit_rx.borrow(), None);
+            filter.on_refused(MemberId(2), 22, &refusal);
+            assert!(exit_rx.borrow().is_some());
+        }
     }
 
     #[test]

@@ -72,12 +72,13 @@ impl RunningNode {
         let lessor = Arc::new(OnceLock::new());
         let (state, mut notifier) = AppliedState::new(&options, &storage, &hub, &pending, &lessor)?;
         let (exit, exit_rx) = watch::channel(None);
-        let filter = Arc::new(MemberFilter::new(
+        let filter = MemberFilter::new(
             (options.identity.member, options.incarnation),
             state.members.clone(),
             storage.clone(),
             exit.clone(),
-        ));
+        );
+        let filter = Arc::new(filter.forced(options.force_new_cluster.is_some()));
         let timing = options.timing.initial(state.members.borrow().timing);
         let peers = Peers::new(transport_options(&options, timing, filter.clone()));
         let checker = checker(&options, timing, &state, &peers);
