@@ -1,8 +1,10 @@
 package interop
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -140,6 +142,31 @@ func TestLeasesAndCompactionsReachBothSidesOfAPrefix(t *testing.T) {
 	expect(t, "its keys", etcdctl(t, w.Endpoints(), "", "get", "", "--prefix"), "compact_rev_key\n0\n")
 }
 
+func TestALeaseListsItsKeysOnBothSidesOfAPrefix(t *testing.T) {
+	t.Parallel()
+	old, w := startEtcd(t), startWatcher(t, 1)
+	there, ctx := newClient(t, old.Endpoints()...), deadline(t)
+	lease := must(there.Grant(ctx, 1000)).ID
+	for _, key := range []string{"other", "kind/deleted", "kind/kept"} {
+		must(there.Put(ctx, key, "v", clientv3.WithLease(lease)))
+	}
+	w.standBy(sourceAt(old.Endpoints()...), "--prefix=kind/")
+	here := newClient(t, w.Endpoints()...)
+	keys := func() string {
+		listed := must(here.TimeToLive(ctx, lease, clientv3.WithAttachedKeys())).Keys
+		slices.SortFunc(listed, bytes.Compare)
+		return fmt.Sprintf("%s", listed)
+	}
+	expect(t, "on the standby", keys(), "[kind/deleted kind/kept other]")
+	w.order("cutover", "--quiet-for=0s")
+	must(here.Delete(ctx, "kind/deleted"))
+	must(here.Put(ctx, "kind/new", "v", clientv3.WithLease(lease)))
+	expect(t, "after the cutover", keys(), "[kind/kept kind/new other]")
+	w.order("rollback")
+	must(there.Put(ctx, "kind/direct", "v", clientv3.WithLease(lease)))
+	expect(t, "at once after a write at the source", keys(), "[kind/direct kind/kept kind/new other]")
+}
+
 func TestTheSourcesUsersDecideOnBothSidesOfAPrefix(t *testing.T) {
 	t.Parallel()
 	old, w := startEtcd(t), startWatcher(t, 1, "--bcrypt-cost=4")
@@ -161,7 +188,8 @@ func TestTheSourcesUsersDecideOnBothSidesOfAPrefix(t *testing.T) {
 	lease := must(root.Grant(ctx, 1000)).ID
 	must(root.Put(ctx, "secret", "v", clientv3.WithLease(lease)))
 	expect(t, "what it may read", must(reader.Get(ctx, "b")).Count, int64(1))
-	for _, line := range []string{"get secret", "put b 2", fmt.Sprintf("lease revoke %x", lease)} {
+	revoke, list := fmt.Sprintf("lease revoke %x", lease), fmt.Sprintf("lease timetolive --keys %x", lease)
+	for _, line := range []string{"get secret", "put b 2", revoke, list} {
 		refused(t, w.Endpoints(), "permission denied", append(strings.Fields(line), "--user=reader:secret")...)
 	}
 	_, err := reader.Txn(ctx).Then(clientv3.OpGet("secret")).Commit()

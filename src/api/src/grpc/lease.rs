@@ -152,10 +152,17 @@ impl Lease {
 
     /// Returns the keys attached to a lease, if the caller may read all of them.
     async fn keys(&self, creds: &PresentedCredentials, id: LeaseId) -> Result<Vec<Bytes>, Error> {
-        let view = self.reader.view(Freshness::Linearizable).await?;
-        let check = |authz: Authorizer<'_>| authz.lease_keys(id.get(), Access::Read);
+        let read = self.reader.read_view(Freshness::Linearizable, None).await?;
+        let view = self.router.refresh(read, Freshness::Linearizable).await?.view;
+        let unmigrated = self.router.migration.unmigrated_lease_keys(id).await?;
+        let check = |authz: Authorizer<'_>| {
+            authz.lease_keys(id.get(), Access::Read)?;
+            unmigrated.iter().try_for_each(|key| authz.keys(Access::Read, key, &Bytes::new()))
+        };
         self.calls.admission.check(creds, &view, check).await?;
-        Ok(view.lease_keys(id)?)
+        let mut keys = view.lease_keys(id)?;
+        keys.extend(unmigrated);
+        Ok(keys)
     }
 
     /// Renews one lease. A missing lease yields a TTL of 0, not an error, so the stream stays open.

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, future::BoxFuture};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
@@ -53,6 +53,24 @@ impl MigrationRouter {
             }
             sleep(RETRY).await;
         }
+    }
+
+    /// Returns the keys of a lease that only the source has. The caller must authorize them.
+    ///
+    /// # Errors
+    /// Same as [`MigrationRouter::forward_read`].
+    pub fn unmigrated_lease_keys(&self, id: LeaseId) -> BoxFuture<'_, Result<Vec<Bytes>, Error>> {
+        let prefix = self.deps().connections.borrow().standby.prefix.clone();
+        Box::pin(async move {
+            if prefix.is_empty() {
+                return Ok(Vec::new());
+            }
+            let request = LeaseTimeToLiveRequest { id: id.get(), keys: true };
+            let mut keys = self.forward_read(request).await?.keys;
+            // After the cutover, the source's keys under the prefix are out of date.
+            keys.retain(|key| !key.starts_with(prefix.as_bytes()));
+            Ok(keys)
+        })
     }
 
     /// Forwards an already authorized streaming RPC to the source.
