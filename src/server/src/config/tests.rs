@@ -367,7 +367,7 @@ fn conflict_errors_match_etcd() {
     rejects(
         &format!(r#"{rotation}{{"maxsize":"x"}}"#),
         "invalid log rotation config: json: cannot unmarshal string into Go struct field \
-         logRotationConfig.Logger.maxsize of type int",
+         logRotationConfig.maxsize of type int",
     );
     rejects(
         "--feature-gates=LeaseCheckpointPersist=true",

@@ -122,7 +122,7 @@ fn wrong_type(value: &Value, name: &str, expected: &str) -> Error {
         other => type_name(other).to_owned(),
     };
     Error::RotationType(format!(
-        "{actual} into Go struct field logRotationConfig.Logger.{name} of type {expected}"
+        "{actual} into Go struct field logRotationConfig.{name} of type {expected}"
     ))
 }
 
