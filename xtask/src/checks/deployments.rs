@@ -59,11 +59,11 @@ fn helm(sh: &Shell) -> anyhow::Result<()> {
     let (_, previous) = released(sh, "0.3.0")?;
     // The previous release also gets that chart's default tag, since only it can run beside this one.
     for (name, server, tags) in [
-        ("orrery", server, &[version, "next"][..]),
-        ("previous", previous, &["0.3.0-previous", "0.2.0"]),
+        ("orrery", &server, &[version, "next"][..]),
+        ("previous", &previous, &["0.3.0-previous", "0.2.0"]),
     ] {
         let names = Vec::from_iter(tags.iter().map(|tag| format!("localhost/orrery:{tag}")));
-        let image = image::server(sh, &arch, &server, &etcdctl, &names)?;
+        let image = image::server(sh, &arch, server, &etcdctl, &names)?;
         sh.write_file(images.join(format!("{name}.tar")), image)?;
     }
     let tools = tools::helm::node(sh)?;
@@ -72,5 +72,6 @@ fn helm(sh: &Shell) -> anyhow::Result<()> {
     let busybox = tools.join("debian/bin/busybox");
     let pause = image::of_program(sh, &busybox, &["sleep", "inf"], "localhost/pause:1")?;
     sh.write_file(images.join("pause.tar"), pause)?;
-    Ok(cmd!(sh, "tests/helm/run.sh {tools} {images} {commit}").args(words(sh, "ARGS")).run()?)
+    let test = cmd!(sh, "tests/helm/run.sh {server} {tools} {images} {commit}");
+    Ok(test.args(words(sh, "ARGS")).run()?)
 }
