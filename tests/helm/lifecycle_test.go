@@ -95,12 +95,7 @@ func checkInstallation(r *release, notes string) {
 
 func TestUpgradeFromThePreviousRelease(t *testing.T) {
 	r := newRelease(t, "upgrade")
-	var peers []string
-	for i := range 3 {
-		peers = append(peers, fmt.Sprintf("%s-%d=https://%[1]s-%[2]d.%[1]s-headless.upgrade.svc.cluster.local:2380", name, i))
-	}
-	r.deploy("--wait", "--set=image.tag=0.3.0-previous,membershipJobs.enabled=false",
-		fmt.Sprintf(`--set-json=extraArgs=["--initial-cluster=%s"]`, strings.Join(peers, ",")))
+	r.deploy("--wait", "--set=image.tag=0.3.0-previous")
 	w := r.startWriter(r.credentials("client"))
 	w.step("install the previous release", 3, func() {})
 	w.step("upgrade", 3, func() {
