@@ -1,4 +1,6 @@
-//! The merged key ranges that a user's roles allow it to read or write.
+//! The key ranges that a role allows its users to read or write, and the union of several roles.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -36,7 +38,7 @@ pub(super) type Gap = (Bytes, Option<Bytes>);
 
 impl KeySet {
     /// Returns the first gap at or after `from`, if any.
-    pub(super) fn gap_from(&self, from: Bytes) -> Option<Gap> {
+    fn gap_from(&self, from: Bytes) -> Option<Gap> {
         let pos = self.0.partition_point(|interval| interval.start <= from);
         let start = match pos.checked_sub(1) {
             Some(i) => self.0[i].end.clone()?.max(from),
@@ -48,7 +50,7 @@ impl KeySet {
     /// Returns whether the set contains every key of `range`.
     ///
     /// An inverted range is empty, but as in etcd its start key must be in the set.
-    pub(super) fn covers(&self, range: &KeyRange) -> bool {
+    fn covers(&self, range: &KeyRange) -> bool {
         let start = range.start();
         let pos = self.0.partition_point(|interval| interval.start <= *start);
         let Some(interval) = pos.checked_sub(1).map(|i| &self.0[i]) else { return false };
@@ -59,6 +61,41 @@ impl KeySet {
                 KeyRange::Between(_, range_end) => range_end <= end,
                 KeyRange::From(_) => false,
             }
+    }
+}
+
+/// The union of several sets. They are not merged, so that all users of a role share its set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct KeyUnion(pub(super) Box<[Arc<KeySet>]>);
+
+impl KeyUnion {
+    /// Returns the first interval at or after `from` that is in none of the sets, if any.
+    pub(super) fn gap_from(&self, from: Bytes) -> Option<Gap> {
+        let mut start = from;
+        loop {
+            let before = start.clone();
+            let mut end = None;
+            for set in &self.0 {
+                let next;
+                (start, next) = set.gap_from(start)?;
+                end = end.into_iter().chain(next).min();
+            }
+            if start == before {
+                return Some((start, end));
+            }
+        }
+    }
+
+    /// Like [`KeySet::covers`].
+    pub(super) fn covers(&self, range: &KeyRange) -> bool {
+        if self.0.iter().any(|set| set.covers(range)) {
+            return true;
+        }
+        match (self.gap_from(range.start().clone()), range) {
+            (None, _) => true,
+            (Some((gap, _)), KeyRange::Between(start, end)) => *start < gap && *end <= gap,
+            (Some(_), KeyRange::One(_) | KeyRange::From(_)) => false,
+        }
     }
 }
 
@@ -104,6 +141,21 @@ mod tests {
 
     fn set(ranges: &str) -> KeySet {
         ranges.split_whitespace().map(range).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn union_equals_merged_set(
+            roles in prop::collection::vec("(([a-c]-[d-h]|[d-f]-[gh]|[a-h]|[e-h]-) ){0,3}", 0..4),
+            asked in "[a-i](-[a-i]?)?",
+        ) {
+            let union = KeyUnion(roles.iter().map(|ranges| Arc::new(set(ranges))).collect());
+            let merged = set(&roles.concat());
+            let asked = range(&asked);
+            prop_assert_eq!(union.covers(&asked), merged.covers(&asked));
+            let from = || asked.start().clone();
+            prop_assert_eq!(union.gap_from(from()), merged.gap_from(from()));
+        }
     }
 
     #[track_caller]

@@ -1,12 +1,12 @@
 //! Permission checks against the users and roles of one auth revision.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
     ROOT, Rejection,
-    key_set::{Gap, KeySet},
+    key_set::{Gap, KeySet, KeyUnion},
     table::{self, State},
 };
 use orrery_proto::authpb::{Permission, Role, User, permission::Type};
@@ -40,8 +40,14 @@ pub struct Rules {
 #[derive(Clone, Debug, PartialEq)]
 struct UserPerms {
     is_root: bool,
-    readable: KeySet,
-    writable: KeySet,
+    readable: KeyUnion,
+    writable: KeyUnion,
+}
+
+/// The keys of one role, which its users share.
+struct RolePerms {
+    readable: Arc<KeySet>,
+    writable: Arc<KeySet>,
 }
 
 impl Rules {
@@ -50,7 +56,8 @@ impl Rules {
         if !state.enabled {
             return Ok(Rules { state, users: BTreeMap::new() });
         }
-        let roles = table::roles(rows)?.into_iter().map(|role| (role.name.clone(), role)).collect();
+        let roles = table::roles(rows)?.into_iter();
+        let roles = roles.map(|role| (role.name.clone(), RolePerms::new(&role))).collect();
         let users = table::users(rows)?.into_iter();
         let users = users.map(|user| (user.name.clone(), UserPerms::new(&user, &roles))).collect();
         Ok(Rules { state, users })
@@ -125,20 +132,26 @@ impl Rules {
 }
 
 impl UserPerms {
-    fn new(user: &User, roles: &BTreeMap<Bytes, Role>) -> UserPerms {
-        let granted = || {
-            let roles = user.roles.iter().filter_map(|name| roles.get(name.as_bytes()));
-            roles.flat_map(|role| &role.key_permission)
-        };
+    fn new(user: &User, roles: &BTreeMap<Bytes, RolePerms>) -> UserPerms {
+        let granted = || user.roles.iter().filter_map(|name| roles.get(name.as_bytes()));
+        UserPerms {
+            is_root: user.roles.iter().any(|role| role == ROOT),
+            readable: KeyUnion(granted().map(|role| role.readable.clone()).collect()),
+            writable: KeyUnion(granted().map(|role| role.writable.clone()).collect()),
+        }
+    }
+}
+
+impl RolePerms {
+    fn new(role: &Role) -> RolePerms {
         let keys = |types: [Type; 2]| {
             // A permission of an unknown type grants nothing.
             let has_type = |permission: &&Permission| {
                 Type::try_from(permission.perm_type).is_ok_and(|kind| types.contains(&kind))
             };
-            granted().filter(has_type).map(range).collect()
+            Arc::new(role.key_permission.iter().filter(has_type).map(range).collect())
         };
-        UserPerms {
-            is_root: user.roles.iter().any(|role| role == ROOT),
+        RolePerms {
             readable: keys([Type::Read, Type::Readwrite]),
             writable: keys([Type::Write, Type::Readwrite]),
         }
@@ -161,7 +174,7 @@ mod tests {
             range_end: range_end.into(),
         };
         let role = |name: &'static str, key_permission| {
-            (name.into(), Role { name: name.into(), key_permission })
+            (name.into(), RolePerms::new(&Role { name: name.into(), key_permission }))
         };
         let unknown = Permission { perm_type: 7, ..permission(Type::Read, "y", "") };
         let roles = BTreeMap::from([
