@@ -183,8 +183,8 @@ fn build_report(args: &Arguments) -> anyhow::Result<Summary> {
 
 fn load_history(file: &Path) -> anyhow::Result<History> {
     let context = || file.display().to_string();
-    let text = fs::read_to_string(file).with_context(context)?;
-    History::from_lines(&text).with_context(context)
+    let input = fs::File::open(file).with_context(context)?;
+    History::from_lines(std::io::BufReader::new(input)).with_context(context)
 }
 
 fn write(report: &Path, extension: &str, text: &str) -> anyhow::Result<()> {

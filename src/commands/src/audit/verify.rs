@@ -119,8 +119,7 @@ fn check(path: &Path, verifier: &mut Verifier, missing: &mut Option<String>) -> 
     }
     let mut raw = Vec::new();
     for number in 1_u64.. {
-        raw.clear();
-        if input.read_until(b'\n', &mut raw)? == 0 {
+        if !orrery_input::lines::read(&mut input, &mut raw)? {
             break;
         }
         // A copy may have gained a byte order mark, carriage returns or empty lines.

@@ -115,11 +115,15 @@ impl History {
     }
 
     /// # Errors
-    /// Fails if a line is malformed or the first line is missing.
-    pub(crate) fn from_lines(text: &str) -> serde_json::Result<History> {
-        let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
-        let run = serde_json::from_str(first)?;
-        let probes = rest.lines().map(serde_json::from_str).collect::<serde_json::Result<_>>()?;
+    /// Fails if a line is unreadable, malformed or too long, or the first line is missing.
+    pub(crate) fn from_lines(mut input: impl std::io::BufRead) -> anyhow::Result<History> {
+        let mut line = Vec::new();
+        orrery_input::lines::read(&mut input, &mut line)?;
+        let run = serde_json::from_slice(&line)?;
+        let mut probes = Vec::new();
+        while orrery_input::lines::read(&mut input, &mut line)? {
+            probes.push(serde_json::from_slice(&line)?);
+        }
         Ok(History { run, probes })
     }
 
@@ -193,7 +197,7 @@ mod tests {
     fn history_round_trips() {
         let lines = history().to_lines().expect("history serializes");
         assert_eq!(lines.lines().count(), 7);
-        assert_eq!(History::from_lines(&lines).expect("history parses"), history());
+        assert_eq!(History::from_lines(lines.as_bytes()).expect("history parses"), history());
     }
 
     #[test]

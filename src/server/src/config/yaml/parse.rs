@@ -12,6 +12,9 @@ use super::{
 /// Maximum nesting depth, as in etcd.
 const DEPTH_MAX: usize = 10_000;
 
+/// Maximum number of keys and values. Each takes about 100 bytes of memory, but only 2 of the file.
+const NODES_MAX: usize = 100_000;
+
 /// Returns the nodes of the first document, root first.
 ///
 /// # Errors
@@ -147,6 +150,9 @@ impl TreeBuilder {
             | EventData::DocumentEnd { .. } => return Ok(()),
         };
         let index = self.nodes.len();
+        if index == NODES_MAX {
+            return Err(format!("the file has more than {NODES_MAX} keys and values"));
+        }
         let is_open = matches!(node, Node::List(_) | Node::Map(_));
         self.nodes.push(node);
         self.attach(index);
