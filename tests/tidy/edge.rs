@@ -7,25 +7,7 @@ use std::{
 };
 
 use super::{exporter, is_tests, occurrences, segments_after, visit};
-
-/// Routes whose handlers take every request through admission.
-const ADMITTED: &[&str] = &["/ui", "/ui/", "/ui/history", "/ui/keys", "/v3/", "/v3/{*path}"];
-
-/// Unauthenticated routes, as in etcd. They are read-only and expose no keys.
-const PUBLIC: &[&str] = &[
-    "/version",
-    "/metrics",
-    "/health",
-    "/{endpoint}",
-    "/{endpoint}/{}",
-    "/debug/vars",
-    "/debug/pprof/",
-    "/debug/pprof/{name}",
-    "/debug/pprof/cmdline",
-    "/debug/pprof/threadcreate",
-    "/debug/requests",
-    "/debug/events",
-];
+use orrery_testkit::routes::{ADMITTED, PUBLIC};
 
 /// Calls `check` with the relative path and non-test code of each file under `dir`.
 fn for_each_file(dir: &str, mut check: impl FnMut(&Path, &str)) {

@@ -46,7 +46,7 @@ static REQUEST_TYPES: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {
     pool.services().flat_map(inputs).collect()
 });
 
-/// Large because the 2-byte message `{}` allocates a field map.
+/// Large because writing the 2-byte message `{}` allocates a field map.
 const MEMORY_PER_BYTE: usize = 1024;
 
 pub fn run(input: &[u8]) {

@@ -52,7 +52,6 @@ use futures::FutureExt;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{body::Body, service::Routes};
 
-pub(crate) use self::interceptor::is_grpc;
 use self::{
     admission::CallAdmission,
     auth::Auth,
@@ -77,6 +76,11 @@ pub use self::{
     maintenance::{ALLOW_STALE_HEADER, LOGIN_HEADER},
     metrics::{Metrics, MetricsLevel},
     slow_log::{SlowCall, slow_calls},
+    status::from_body as body_status,
+};
+pub(crate) use self::{
+    interceptor::is_grpc,
+    status::{refused, unfinished},
 };
 use orrery_member::{Admission, Node, ServingMode};
 use orrery_proto::{

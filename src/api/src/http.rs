@@ -2,6 +2,7 @@
 //! with or without TLS.
 
 pub mod authority;
+mod calls;
 mod client_certificate;
 mod coalesce;
 mod connection_limit;
@@ -10,12 +11,18 @@ mod executor;
 mod first_catch_up;
 mod go_away;
 mod listener;
+mod read_ahead;
+mod request_body;
+mod response_body;
 mod serve;
 mod socket;
+mod unparsed;
 
 pub use self::{
+    calls::ListenerServices,
     connection_limit::ConnectionLimiter,
     first_catch_up::first_catch_up,
     listener::Listener,
-    serve::{HttpConfig, ListenerServices, ServiceSet, TlsSource, serve},
+    serve::{HttpConfig, ServiceSet, TlsSource, serve},
+    unparsed::Parsed,
 };

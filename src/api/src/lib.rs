@@ -3,3 +3,4 @@
 pub mod compute;
 pub mod grpc;
 pub mod http;
+pub mod memory;

@@ -3,27 +3,30 @@
 //! 1. **Authenticate** the caller.
 //! 2. **Authorize** the request. A denied request reaches no later step and never enters the log,
 //!    so it reveals nothing about keys, quotas or rate limits, and consumes none of them.
-//! 3. **Check quotas**: the storage quota and prefix quotas.
+//! 3. **Check quotas**: the storage quota, the limits of the member's memory, and prefix quotas.
 //! 4. **Apply rate limits** of the tenants whose keys the request touches.
 //!
-//! Membership, auth and maintenance requests have no quota or cost and stop after step 2.
+//! Membership, auth and maintenance requests have no storage quota or cost.
 //! Permissions and quotas can change while a request is in flight, so the state machine rechecks a
 //! command when it is applied, and a read is rechecked against the view that serves it.
 //!
 //! Services cannot call the checks of [`Authenticator`] directly, or propose without a [`Permit`].
 
 mod audited;
+mod limits;
 mod requests;
 
 pub use requests::Admissible;
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
+use self::limits::StateLimits;
 use crate::RequestRouter;
 use orrery_proto::etcdserverpb::WatchCreateRequest;
 use orrery_requests::{
     AuditedWatch, Auditor, Authenticator, Caller, Charge, Error, Freshness, Payer,
     PresentedCredentials, Quota, RateLimiter, ReadAccess, Reader, RequiredRole,
+    quota::UnappliedWrite,
 };
 use orrery_state_machine::{Authorizer, AuthzError, Rejection, View};
 use orrery_types::KeyRange;
@@ -34,6 +37,7 @@ pub struct Admission {
     auth: Authenticator,
     reader: Reader,
     quota: Quota,
+    limits: Arc<StateLimits>,
     router: RequestRouter,
     limiter: RateLimiter,
     pub auditor: Auditor,
@@ -44,9 +48,15 @@ pub struct Permit {
     caller: Caller,
     /// `None` if no rate limit applies.
     pub charge: Option<Box<Charge>>,
+    _unapplied: Option<UnappliedWrite>,
 }
 
 impl Permit {
+    /// Returns a permit that is exempt from quotas and rate limits.
+    fn free(caller: Caller) -> Permit {
+        Permit { caller, charge: None, _unapplied: None }
+    }
+
     /// Returns the user on whose behalf the command is proposed.
     pub fn caller(&self) -> &Caller {
         &self.caller
@@ -66,6 +76,7 @@ impl Admission {
             auth: auth.clone(),
             reader: reader.clone(),
             quota: quota.clone(),
+            limits: Arc::new(StateLimits::new(reader.clone())),
             router: router.clone(),
             limiter: limiter.clone(),
             auditor,
@@ -90,16 +101,17 @@ impl Admission {
             return Ok(permit);
         }
         let bytes = request.quota_bytes();
-        let caller = self.admit_to_store(creds, request, bytes).await?;
+        let permit = self.admit_to_store(creds, request, bytes).await?;
         self.quota.check_alarm(bytes).await?;
+        self.limits.admit(request).await?;
         if self.auditor.takes_events() {
-            request.reads(&mut |range| self.record_read(creds, &caller, range));
+            request.reads(&mut |range| self.record_read(creds, &permit.caller, range));
         }
         if self.has_rate_limits() {
             // Boxed to keep the future small when rate limiting is off.
-            Box::pin(self.admit_to_tenants(creds, caller, request)).await
+            Box::pin(self.admit_to_tenants(creds, permit, request)).await
         } else {
-            Ok(Permit { caller, charge: None })
+            Ok(permit)
         }
     }
 
@@ -107,8 +119,7 @@ impl Admission {
     /// permission check in the read's view is early enough, unless the read is audited.
     pub fn admit_read_fast(&self, request: &impl Admissible) -> Option<Permit> {
         let is_fast = || !self.has_rate_limits() && !self.auditor.takes_events();
-        (request.checked_in_view().is_some() && is_fast())
-            .then(|| Permit { caller: Caller::default(), charge: None })
+        (request.checked_in_view().is_some() && is_fast()).then(|| Permit::free(Caller::default()))
     }
 
     /// Checks the quota for an invalid request. etcd checks the quota before validating, and so
@@ -137,7 +148,7 @@ impl Admission {
         creds: &PresentedCredentials,
         request: &impl Admissible,
         bytes: u64,
-    ) -> Result<Caller, Error> {
+    ) -> Result<Permit, Error> {
         let freshness = request.checked_in_view().unwrap_or(Freshness::Linearizable);
         let denied = OnceLock::new();
         let check = |authz: Authorizer<'_>| {
@@ -148,14 +159,13 @@ impl Admission {
         let range =
             || denied.into_inner().flatten().map(|range| *range).or_else(|| request.range());
         let caller = self.decided(creds, range, decision).await?;
-        self.quota.admit(bytes).await?;
-        Ok(caller)
+        Ok(Permit { caller, charge: None, _unapplied: self.quota.admit(bytes).await? })
     }
 
     async fn admit_to_tenants(
         &self,
         creds: &PresentedCredentials,
-        caller: Caller,
+        Permit { caller, _unapplied, .. }: Permit,
         request: &impl Admissible,
     ) -> Result<Permit, Error> {
         // Dry-running a large transaction is work that has not been charged yet.
@@ -172,7 +182,7 @@ impl Admission {
         // Apply rejects a command if any user or role changed after its caller was authenticated.
         let caller =
             if self.auth.is_current(&caller)? { caller } else { self.authenticate(creds).await? };
-        Ok(Permit { caller, charge: charge.map(Box::new) })
+        Ok(Permit { caller, charge: charge.map(Box::new), _unapplied })
     }
 
     /// Admits a root-only command that is exempt from rate limits.
@@ -181,7 +191,16 @@ impl Admission {
     /// Fails if the caller is not root.
     pub async fn admit_root(&self, creds: &PresentedCredentials) -> Result<Permit, Error> {
         let decision = self.authorize(creds, Freshness::Linearizable, |authz| authz.root()).await;
-        Ok(Permit { caller: self.decided(creds, || None, decision).await?, charge: None })
+        Ok(Permit::free(self.decided(creds, || None, decision).await?))
+    }
+
+    /// Admits one more user, role, permission or granted role, of `encoded_len` bytes, on behalf of
+    /// a caller with the permit of [`Admission::admit_root`].
+    ///
+    /// # Errors
+    /// Fails if there are too many for the member's memory.
+    pub async fn admit_access(&self, _root: &Permit, encoded_len: usize) -> Result<(), Error> {
+        self.limits.admit_access(encoded_len).await
     }
 
     /// Admits a watch on `range`. Its stream must also hold a [`ReadAccess`].

@@ -39,6 +39,9 @@ pub enum Error {
     /// The applied index lags too far behind the commit index, or too many bytes are in flight.
     #[error("too many requests")]
     TooManyRequests,
+    /// A limit that follows from the member's memory was reached. Nothing has changed.
+    #[error("{0}")]
+    Memory(#[from] orrery_memory::Refusal),
     /// The command is larger than `max-request-bytes`.
     #[error("request is too large")]
     RequestTooLarge,

@@ -176,20 +176,21 @@ impl Proposer {
 
     async fn submit(&self, command: &mut Command, deadline: Instant) -> Result<ApplyResult, Error> {
         let id = self.0.pending.stamp(command);
-        let encoded = Bytes::from(command.encode_to_vec());
+        let bytes = command.encoded_len();
         // Writes that a source cluster has accepted are exempt from the size limit.
         let is_limited = !matches!(command.operation, Some(command::Operation::Mirror(_)));
-        if is_limited && encoded.len() > self.0.settings.max_request_bytes + COMMAND_OVERHEAD_MAX {
+        if is_limited && bytes > self.0.settings.max_request_bytes + COMMAND_OVERHEAD_MAX {
             return Err(Error::RequestTooLarge);
         }
         // A command above the in-flight limit takes all permits, and so runs alone.
         // With little memory, commands count several times.
         let weight = BYTES_IN_FLIGHT_MAX.div_ceil(orrery_memory::target() / 32);
-        let cost = (encoded.len() * weight).min(BYTES_IN_FLIGHT_MAX);
+        let cost = (bytes * weight).min(BYTES_IN_FLIGHT_MAX);
         let cost = u32::try_from(cost).map_err(|_| Error::RequestTooLarge)?;
         let permit = timeout_at(deadline, self.0.bytes.acquire_many(cost)).await;
         let _permit = permit.map_err(|_| Error::TooManyRequests)?.map_err(|_| Error::Stopped)?;
-        self.propose_with_retry(id, encoded, deadline).await
+        // Encoded only now, so that a waiting command is not held twice.
+        self.propose_with_retry(id, command.encode_to_vec().into(), deadline).await
     }
 
     /// Fills in the non-deterministic fields: format, minimum lease TTL and lease id.

@@ -10,11 +10,17 @@ mod stale_alarms;
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, atomic::AtomicI64},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicI64, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 use tracing::{info, warn};
 
 pub use self::disk::release_ballast_if_full;
@@ -49,6 +55,24 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// raised again immediately.
 const DISARM_MARGIN: u64 = 20;
 
+/// Maximum time for which a write waits for the unapplied ones that take the rest of the quota.
+const UNAPPLIED_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Interval at which such a write checks again.
+const UNAPPLIED_POLL: Duration = Duration::from_millis(10);
+
+/// Counts an admitted write against the quota until it is dropped, once the write is applied.
+pub struct UnappliedWrite {
+    total: Arc<AtomicU64>,
+    cost: u64,
+}
+
+impl Drop for UnappliedWrite {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.cost, Ordering::Relaxed);
+    }
+}
+
 /// Enforces a member's backend quota and disk reserve. Cheap to clone.
 #[derive(Clone)]
 pub struct Quota(Arc<Inner>);
@@ -77,6 +101,8 @@ struct Inner {
     /// The data and log directories.
     disk_paths: Vec<PathBuf>,
     estimate: Mutex<Estimate>,
+    /// The total cost of all [`UnappliedWrite`]s.
+    unapplied: Arc<AtomicU64>,
     /// Disk state as of the last check.
     disks: Mutex<Vec<Disk>>,
     /// A single permit, held while the alarm is being proposed. Cancellation releases it.
@@ -94,7 +120,7 @@ struct Inner {
 /// Called with the duration of each defragmentation.
 type DefragObserver = Box<dyn Fn(Duration) + Send + Sync>;
 
-/// The last size sample, and the bytes admitted since.
+/// The last size sample, and the admitted bytes that it may lack.
 struct Estimate {
     on_disk: u64,
     /// Free bytes above the reserve on the fullest disk.
@@ -129,6 +155,7 @@ impl Quota {
             settings,
             disk_paths,
             estimate: Mutex::new(estimate),
+            unapplied: Arc::default(),
             disks,
             alarm_lock: Semaphore::new(1),
             reclaim_lock: Semaphore::new(1),
@@ -146,9 +173,20 @@ impl Quota {
     /// Fails with [`Rejection::NoSpace`], the same error that applying the request would return.
     /// Fails with [`Error::Refused`], and raises no alarm, if the audit log blocks compaction.
     /// Fails like a linearizable read if the member cannot confirm that its quota is current.
-    pub async fn admit(&self, cost: u64) -> Result<(), Error> {
-        if cost == 0 || self.try_reserve(cost) {
-            return Ok(());
+    /// Fails with [`Error::TooManyRequests`] if unapplied writes take the space for too long.
+    pub async fn admit(&self, cost: u64) -> Result<Option<UnappliedWrite>, Error> {
+        if cost == 0 {
+            return Ok(None);
+        }
+        match self.try_reserve(cost) {
+            Some(write) => Ok(Some(write)),
+            None => Box::pin(self.admit_when_full(cost)).await.map(Some),
+        }
+    }
+
+    async fn admit_when_full(&self, cost: u64) -> Result<UnappliedWrite, Error> {
+        if let Some(write) = self.wait_for_unapplied(cost).await? {
+            return Ok(write);
         }
         if !self.is_alarmed() {
             // The disk has space, and the quota may have been raised while this member was behind.
@@ -156,17 +194,40 @@ impl Quota {
                 Box::pin(self.0.reader.view(Freshness::Linearizable)).await?;
             }
             match Box::pin(self.reclaim_compacted()).await {
-                Ok(()) if self.try_reserve(cost) => return Ok(()),
+                Ok(()) => {
+                    if let Some(write) = self.wait_for_unapplied(cost).await? {
+                        return Ok(write);
+                    }
+                }
                 // An alarm would stop writes at all members, and outlast the fault. It is needed
                 // only once the disk fills up.
                 Err(Error::Refused(cause)) if self.estimate().fits(cost, u64::MAX) => {
                     return Err(Error::Refused(format!("database space exceeded: {cause}")));
                 }
-                Ok(()) | Err(_) => {}
+                Err(_) => {}
             }
         }
         Box::pin(self.raise()).await;
         Err(Error::Rejected(Rejection::NoSpace))
+    }
+
+    /// Reserves `cost` bytes, or returns `None` if they do not fit even without the unapplied
+    /// writes. Those raise no alarm, because they may turn out to write nothing.
+    async fn wait_for_unapplied(&self, cost: u64) -> Result<Option<UnappliedWrite>, Error> {
+        let deadline = Instant::now() + UNAPPLIED_WAIT_MAX;
+        loop {
+            if let Some(write) = self.try_reserve(cost) {
+                return Ok(Some(write));
+            }
+            let stored = Estimate { admitted: 0, ..*self.estimate() };
+            if !stored.fits(cost, self.quota().unwrap_or(u64::MAX)) {
+                return Ok(None);
+            }
+            if Instant::now() >= deadline {
+                return Err(Error::TooManyRequests);
+            }
+            sleep(UNAPPLIED_POLL).await;
+        }
     }
 
     /// Rejects a request that needs space while a NOSPACE alarm is active. Apply would reject it
@@ -310,20 +371,23 @@ impl Quota {
         self.0.alarms.borrow().contains(self.alarm())
     }
 
-    /// Reserves `cost` bytes if they fit on top of the last sample and the costs admitted since.
-    fn try_reserve(&self, cost: u64) -> bool {
+    /// Reserves `cost` bytes if they fit on top of the last sample and the writes that it may lack.
+    fn try_reserve(&self, cost: u64) -> Option<UnappliedWrite> {
         let quota = self.quota().unwrap_or(u64::MAX);
         let mut estimate = self.estimate();
         if !estimate.fits(cost, quota) || estimate.sampled_at.elapsed() >= SAMPLE_TTL {
+            // Read first, so that a write that is applied meanwhile is counted at least once.
+            let admitted = self.0.unapplied.load(Ordering::Relaxed);
             let on_disk = self.0.storage.sizes().on_disk;
             let usable = self.usable_bytes().unwrap_or(u64::MAX);
-            *estimate = Estimate { on_disk, usable, sampled_at: Instant::now(), admitted: 0 };
+            *estimate = Estimate { on_disk, usable, sampled_at: Instant::now(), admitted };
         }
-        let fits = estimate.fits(cost, quota);
-        if fits {
-            estimate.admitted += cost;
+        if !estimate.fits(cost, quota) {
+            return None;
         }
-        fits
+        estimate.admitted += cost;
+        self.0.unapplied.fetch_add(cost, Ordering::Relaxed);
+        Some(UnappliedWrite { total: self.0.unapplied.clone(), cost })
     }
 
     /// Returns the free bytes above the reserve on the fullest disk, if any disk is monitored.

@@ -51,6 +51,11 @@ impl View {
         lease::table::keys(self.keys.snapshot(), id)
     }
 
+    /// Returns the memory, in bytes, that apply needs in order to delete the keys of a lease.
+    pub fn lease_deletion_bytes(&self, id: LeaseId) -> Result<usize, orrery_storage::Error> {
+        lease::table::deletion_bytes(self.keys.snapshot(), id)
+    }
+
     pub fn members(&self) -> Result<Members, orrery_storage::Error> {
         Members::read(self.keys.snapshot())
     }

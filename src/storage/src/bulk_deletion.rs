@@ -19,6 +19,12 @@ pub struct KeyList {
 }
 
 impl KeyList {
+    /// Returns the memory that deleting `key` takes, in bytes. Besides this list, both RocksDB's
+    /// write batch and its memtable hold two rows, and a third if the key has a `lease`.
+    pub fn bytes_for(key: &[u8], lease: Option<LeaseId>) -> usize {
+        if lease.is_some() { 256 + 7 * key.len() } else { 160 + 5 * key.len() }
+    }
+
     /// Appends a key, which must be greater than the previous one.
     pub fn push(&mut self, key: &[u8], lease: Option<LeaseId>) {
         debug_assert!(self.is_empty() || self.key(self.len() - 1) < key);

@@ -117,6 +117,24 @@ impl View {
         Pager::new(&self.snapshot, self.head, request)
     }
 
+    /// Returns the memory, in bytes, that [`View::pages`] needs in order to sort the keys.
+    pub fn sort_bytes(&self, request: &RangeRequest) -> Result<usize, Error> {
+        range::sort_bytes(&self.snapshot, self.head, request)
+    }
+
+    /// Returns the memory, in bytes, that apply needs in order to delete the keys in `range`. Stops
+    /// counting beyond `limit`.
+    pub fn deletion_bytes(&self, range: &KeyRange, limit: usize) -> Result<usize, Error> {
+        let mut live = index::LiveKeys::new(&self.snapshot, range, self.head.revision)?;
+        let mut bytes = 0;
+        while bytes <= limit
+            && let Some(version) = live.step()?
+        {
+            bytes += orrery_storage::KeyList::bytes_for(&live.borrow_key()?, version.lease);
+        }
+        Ok(bytes)
+    }
+
     /// Returns the next page of a Range started on this or an earlier view. The page is empty only
     /// at the end.
     ///

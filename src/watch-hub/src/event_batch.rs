@@ -1,6 +1,9 @@
 //! The events of one revision, shared by all watchers, with lazily loaded `prev_kv`.
 
-use std::{cell::LazyCell, sync::LazyLock};
+use std::{
+    cell::LazyCell,
+    sync::{LazyLock, OnceLock},
+};
 
 use prost::Message;
 use tokio::sync::OnceCell;
@@ -12,7 +15,7 @@ use orrery_proto::{
     mvccpb::{Event, event::EventType},
 };
 use orrery_tables::mvcc::{Error, Events};
-use orrery_types::{Revision, SubRevision};
+use orrery_types::{KeyRange, Revision, SubRevision};
 
 /// Approximate encoded size of a delete event without its key.
 const DELETE_EVENT_BYTES: usize = 12;
@@ -41,6 +44,8 @@ pub(crate) struct SharedBatch {
     needs_prev: Vec<(usize, Option<SubRevision>)>,
     /// The events of `needs_prev` with `prev_kv` set, in the same order.
     prev_events: OnceCell<Vec<SharedEvent>>,
+    /// The indexes of the events in key order, once a stream has needed them.
+    by_key: OnceLock<Vec<usize>>,
 }
 
 impl SharedBatch {
@@ -67,7 +72,24 @@ impl SharedBatch {
             drop(memory);
             events.into_mapped(SharedEvent::new)
         }));
-        SharedBatch { revision, events, len, size, needs_prev, prev_events: OnceCell::new() }
+        let prev_events = OnceCell::new();
+        let by_key = OnceLock::new();
+        SharedBatch { revision, events, len, size, needs_prev, prev_events, by_key }
+    }
+
+    /// Returns the ascending indexes of the events in `range`.
+    pub(crate) fn indexes_in(&self, range: &KeyRange) -> Vec<usize> {
+        let key_at = |i: &usize| key(&self.events[*i]);
+        let by_key = self.by_key.get_or_init(|| {
+            let mut indexes = Vec::from_iter(0..self.len);
+            indexes.sort_by_key(key_at);
+            indexes
+        });
+        let from_start = &by_key[by_key.partition_point(|i| key_at(i) < &range.start()[..])..];
+        let mut indexes =
+            from_start[..from_start.partition_point(|i| range.contains(key_at(i)))].to_vec();
+        indexes.sort_unstable();
+        indexes
     }
 
     /// Returns the number of lookups needed before [`SharedBatch::event`] can include `prev_kv`.

@@ -143,7 +143,7 @@ impl HistoryRead {
         {
             return Ok(Chunk::Compacted { compact_rev, readable_from: compact_rev });
         }
-        let events_max = orrery_memory::revision_events_max();
+        let events_max = orrery_memory::limits::revision_events();
         match self.events(view, events_max / 8) {
             Err(error) if error == mvcc::Error::TOO_LARGE => {}
             result => return result,

@@ -12,7 +12,7 @@
 //!   events to watchers, and catches up unsynced watchers with bounded history reads.
 //! - A slow client gets several revisions per response ([`responses`]).
 //! - [`encoder`] sends responses in small chunks, and [`eviction`] closes stalled streams when all
-//!   undelivered events together exceed their share of the memory.
+//!   undelivered events together exceed their share of the memory account.
 //! - [`session`] drives a stream: it does the waiting and the store reads.
 //!
 //! No watcher misses an event, because watchers are registered and revisions published under the
@@ -119,7 +119,8 @@ pub(crate) struct Limits {
 /// - etcd buffers up to 128 single-revision responses per stream before it batches up to 1,000
 ///   revisions per response; matching this gives clients the same response boundaries. Batched
 ///   responses stay small because many clients reject messages over 4 MiB. A client's next request
-///   waits until all ready responses are sent, so those are also limited to 4 MiB.
+///   waits until all ready responses are sent, so those are also limited to 4 MiB. A revision with
+///   over 65,536 deliveries to one stream, which take 1 MiB, goes to a few watchers at a time.
 /// - 4 concurrent reads saturate a disk. After a snapshot install all streams read at once, and
 ///   they must not starve the rest of the server.
 const LIMITS: Limits = Limits {
@@ -130,6 +131,7 @@ const LIMITS: Limits = Limits {
         revisions: 1000,
         bytes: 512 << 10,
         ready_bytes: 4 << 20,
+        fan_out: 1 << 16,
     },
     reads: 4,
 };

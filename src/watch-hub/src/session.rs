@@ -2,11 +2,12 @@
 
 use std::{
     collections::VecDeque,
+    mem,
     sync::{Arc, Weak},
 };
 
 use futures::future::{BoxFuture, OptionFuture};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::{sync::OwnedSemaphorePermit, task::JoinSet};
 
 use crate::{
     Metering, ReplayPermit, RetainedHistory, WatchHub,
@@ -15,9 +16,13 @@ use crate::{
     retained::SharedView,
     stream::{INLINE_LOOKUPS_MAX, Stream},
 };
+use orrery_memory::Pressure;
 use orrery_proto::etcdserverpb::{WatchRequest, WatchResponse};
 use orrery_storage::{metering::measure, off_thread};
 use orrery_tables::mvcc::Error;
+
+/// While events have used up their memory, a stream waits for its turn to deliver more than these.
+const SMALL_DELIVERY_EVENTS: usize = 256;
 
 /// A client's watch stream. Closed on drop.
 pub struct Session {
@@ -30,6 +35,8 @@ pub struct Session {
     acquire: Option<BoxFuture<'static, (OwnedSemaphorePermit, RatePermit)>>,
     metering: Option<Box<dyn Metering>>,
     retained: Weak<RetainedHistory>,
+    /// Whether the stream may deliver once although events have used up their memory.
+    has_turn: bool,
 }
 
 /// `None` while rate limiting is off.
@@ -38,6 +45,8 @@ type RatePermit = Option<Box<dyn ReplayPermit>>;
 enum ReadResult {
     /// The previous versions for the next events have been loaded.
     PrevKvs,
+    /// Stalled streams have had the time to free memory for the next responses.
+    Turn,
     History(HistoryRead, Chunk, RatePermit),
 }
 
@@ -50,6 +59,7 @@ impl Session {
             acquire: None,
             metering: None,
             retained: Weak::new(),
+            has_turn: false,
         }
     }
 
@@ -109,6 +119,7 @@ impl Session {
                 self.pending_read = None;
                 match result? {
                     ReadResult::PrevKvs => (),
+                    ReadResult::Turn => self.has_turn = true,
                     ReadResult::History(read, chunk, charge) => {
                         self.stream.finish_read(&read, chunk);
                         if let Some(mut charge) = charge {
@@ -116,6 +127,13 @@ impl Session {
                         }
                     }
                 }
+                continue;
+            }
+            if !mem::take(&mut self.has_turn)
+                && orrery_memory::pressure() == Pressure::Full
+                && self.stream.next_events() > SMALL_DELIVERY_EVENTS
+            {
+                self.pending_read = Some(Box::pin(self.hub.clone().wait_for_turn()));
                 continue;
             }
             let batches = self.stream.advance();
@@ -163,6 +181,12 @@ impl Session {
 }
 
 impl WatchHub {
+    async fn wait_for_turn(self) -> Result<ReadResult, Error> {
+        // A task, because this stream may stall while it holds the permit.
+        JoinSet::from_iter([async { drop(self.send_permit().await) }]).join_next().await;
+        Ok(ReadResult::Turn)
+    }
+
     /// Runs a history read on a new view or, if its start is compacted, on a retained one.
     async fn read(
         self,
@@ -258,8 +282,13 @@ mod tests {
         const REVISIONS: i64 = 500;
         let store = MemStore::default();
         let feed = FeedLimits { batches: 3, bytes: 1000 };
-        let responses =
-            ResponseLimits { unbatched: 1, revisions: 10, bytes: 500, ready_bytes: 1000 };
+        let responses = ResponseLimits {
+            unbatched: 1,
+            revisions: 10,
+            bytes: 500,
+            ready_bytes: 1000,
+            fan_out: 1,
+        };
         let hub = store.hub_with(Limits { feed, read_bytes: 1000, responses, reads: 2 });
         let mut readers = Vec::new();
         for _ in 0..4 {

@@ -24,6 +24,7 @@ use crate::{
     responses::{ResponseBuilder, ResponseLimits},
     watcher::{INVALID_WATCH_ID, Watcher, response},
 };
+use orrery_memory::EventMemory;
 use orrery_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
@@ -72,6 +73,8 @@ pub(crate) struct Stream {
     gap: Option<Gap>,
     inbox_head: Revision,
     outbox: VecDeque<WatchResponse>,
+    /// For the last responses with events. They have been sent when the stream next advances.
+    outbox_memory: EventMemory,
     progress_requests: usize,
     interval_ended: bool,
     /// Watchers that would resume below this revision are due a progress notification.
@@ -96,6 +99,7 @@ impl Stream {
             gap: None,
             inbox_head: head,
             outbox: VecDeque::new(),
+            outbox_memory: EventMemory::default(),
             progress_requests: 0,
             interval_ended: false,
             notify_below: None,
@@ -166,6 +170,7 @@ impl Stream {
     /// Returns the batches whose previous versions must be loaded before delivery can continue.
     pub(crate) fn advance(&mut self) -> Vec<Arc<SharedBatch>> {
         while self.outbox.is_empty() {
+            self.outbox_memory = EventMemory::default();
             self.fill_inbox();
             if self.inbox.is_empty() {
                 self.report_progress();
@@ -179,6 +184,14 @@ impl Stream {
         Vec::new()
     }
 
+    /// Returns the number of events that [`Stream::advance`] delivers next. All responses must
+    /// have been sent.
+    pub(crate) fn next_events(&mut self) -> usize {
+        self.outbox_memory = EventMemory::default();
+        self.fill_inbox();
+        self.inbox.iter().map(|batch| batch.len).sum()
+    }
+
     /// Converts the inbox to responses, up to the size limit. See [`Stream::advance`].
     fn deliver(&mut self) -> Vec<Arc<SharedBatch>> {
         let to_load = self.batches_to_load();
@@ -189,12 +202,12 @@ impl Stream {
         while let Some(batch) = self.inbox.front()
             && !responses.is_full()
             && !self.needs_prev_kv(batch)
+            && responses.add(batch, &self.index, &mut self.synced)
         {
-            responses.add(batch, &self.index, &mut self.synced);
             self.position = self.position.max(batch.revision);
             self.inbox.pop_front();
         }
-        responses.finish(&mut self.outbox, None, self.max_response_bytes);
+        self.outbox_memory = responses.finish(&mut self.outbox, None, self.max_response_bytes);
         Vec::new()
     }
 
@@ -395,14 +408,10 @@ impl Stream {
     ) -> Option<Revision> {
         let limits = self.subscription.hub.inner.limits.responses;
         let mut responses = ResponseBuilder::new(ResponseLimits { unbatched: 0, ..limits });
-        let overflow = changes.iter().find(|batch| {
-            let is_full = responses.is_full();
-            if !is_full {
-                responses.add(batch, &self.index, readers);
-            }
-            is_full
-        });
-        responses.finish(
+        let overflow = changes
+            .iter()
+            .find(|batch| responses.is_full() || !responses.add(batch, &self.index, readers));
+        self.outbox_memory = responses.finish(
             &mut self.outbox,
             head.filter(|_| overflow.is_none()),
             self.max_response_bytes,

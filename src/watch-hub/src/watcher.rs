@@ -32,7 +32,7 @@ pub(crate) struct Watcher {
     pub(crate) created_at: Revision,
     /// The first revision not yet sent.
     ///
-    /// Not advanced while the watcher is synced: it stays at the revision where the feed took over.
+    /// While the watcher is synced, only a revision that is delivered in parts advances it.
     pub(crate) next: Revision,
     /// The revision at which etcd's Go client would resume, judging by the events sent to it.
     pub(crate) resumes_at: Revision,

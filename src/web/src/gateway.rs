@@ -7,11 +7,12 @@
 
 mod call;
 mod error;
+mod from_json;
 pub mod json;
 mod metadata;
-mod normalize;
 mod paths;
 mod reply;
+mod request_body;
 mod transcoder;
 mod websocket;
 mod whole_line;
@@ -28,7 +29,8 @@ use axum::{
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use tonic::{Code, codegen::http::uri::PathAndQuery};
 
-use self::{call::Call, error::GatewayError, paths::PATHS};
+pub use self::paths::PATHS;
+use self::{call::Call, error::GatewayError};
 use orrery_proto::CLIENT_API;
 
 /// Approximate upper bound on the size of JSON relative to protobuf: base64 adds a third, numbers

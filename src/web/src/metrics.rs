@@ -195,6 +195,12 @@ metrics! {
             "Number of unsynced watchers, which are catching up from the store";
         pending_events: Gauge, "etcd_debugging_mvcc_pending_events_total",
             "Number of events queued for watch streams";
+        account_bytes: Gauge, "orrery_memory_account_bytes",
+            "Memory that requests, responses, streams, watch events and connections may use";
+        account_used_bytes: Gauge, "orrery_memory_account_used_bytes",
+            "Memory that is charged or reserved for them";
+        account_refusals: Counter, "orrery_memory_refusals",
+            "Requests, streams and watchers that were refused by a limit of the memory";
         open_views: Gauge, "etcd_mvcc_db_open_read_transactions",
             "Number of open read transactions";
         defragmentations: Gauge, "etcd_disk_defrag_inflight",
@@ -239,6 +245,12 @@ impl ServerMetrics {
         self.watchers.set(to_i64(watches.watchers));
         self.slow_watchers.set(to_i64(watches.unsynced));
         self.pending_events.set(to_i64(watches.pending_events));
+        let account = orrery_memory::ACCOUNT.usage();
+        self.account_bytes.set(to_i64(account.size_bytes));
+        self.account_used_bytes.set(to_i64(account.used_bytes));
+        self.account_refusals
+            .inner()
+            .fetch_max(account.refusals, std::sync::atomic::Ordering::Relaxed);
         self.open_views.set(sample.open_views.cast_signed());
         self.has_leader.set(i64::from(status.leader.is_some()));
         self.is_leader.set(i64::from(sample.is_leader));

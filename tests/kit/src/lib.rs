@@ -11,6 +11,7 @@ pub mod peers;
 pub mod port;
 pub mod results;
 pub mod rolling_restart;
+pub mod routes;
 pub mod statistics;
 pub mod tool;
 pub mod wait;

@@ -1,6 +1,8 @@
 //! The memory budget: its flag, and members in cgroups of 256 MiB.
 
+mod counts;
 mod limited_paths;
+mod stress;
 
 use std::{
     env, fs, io,
@@ -9,7 +11,7 @@ use std::{
     process,
 };
 
-use etcd_client::{GetOptions, Txn, TxnOp};
+use etcd_client::{Client, GetOptions, Txn, TxnOp};
 use futures::{StreamExt, stream};
 use rand::Rng;
 
@@ -25,7 +27,7 @@ const KEYS_PER_TXN: usize = 100;
 struct Cgroup(PathBuf);
 
 impl Cgroup {
-    fn create(name: &str) -> io::Result<Cgroup> {
+    fn create(name: &str, limit_bytes: u64) -> io::Result<Cgroup> {
         let groups = fs::read_to_string("/proc/self/cgroup")?;
         let own = |marker| groups.lines().find_map(|line| Some(line.split_once(marker)?.1));
         let (parent, file) = match own(":memory:") {
@@ -36,14 +38,46 @@ impl Cgroup {
         fs::create_dir(&group.0)?;
         // The kernel creates this file if the directory is a cgroup with the memory controller.
         fs::metadata(group.0.join(file))?;
-        fs::write(group.0.join(file), LIMIT_BYTES.to_string())?;
+        fs::write(group.0.join(file), limit_bytes.to_string())?;
         Ok(group)
+    }
+
+    /// Returns whether the kernel has killed a process of the group.
+    fn has_killed(&self) -> bool {
+        let read = |file| fs::read_to_string(self.0.join(file)).unwrap_or_default();
+        let events = ["memory.oom_control", "memory.events"].map(read).concat();
+        events.lines().any(|line| line.starts_with("oom_kill ") && line != "oom_kill 0")
     }
 }
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.0);
+    }
+}
+
+/// Fields are dropped in order, and a cgroup must be empty.
+struct Limited {
+    cluster: Cluster,
+    dir: tempfile::TempDir,
+    _group: [Cgroup; 1],
+}
+
+impl Limited {
+    async fn start(name: &str) -> Option<Limited> {
+        let group = Cgroup::create(&format!("orrery-{}-{name}", process::id()), LIMIT_BYTES);
+        let skip = |error| machine::skip(&format!("no memory cgroup: {error}"));
+        let (group, dir) = ([group.map_err(skip).ok()?], tempfile::tempdir().unwrap());
+        Some(Limited {
+            cluster: start_in(Setup::new(1), &group, dir.path()).await,
+            dir,
+            _group: group,
+        })
+    }
+
+    /// Returns a client without a timeout, since one request may read the whole store.
+    async fn client(&self) -> Client {
+        Client::connect([self.cluster.endpoint(0)], None).await.unwrap()
     }
 }
 
@@ -54,8 +88,7 @@ async fn budget(cluster: &Cluster, member: usize) -> u64 {
 }
 
 /// Starts one member in each cgroup, through a script in `dir`.
-async fn start_in(groups: &[Cgroup], dir: &Path) -> Cluster {
-    let mut setup = Setup::new(groups.len());
+async fn start_in(mut setup: Setup, groups: &[Cgroup], dir: &Path) -> Cluster {
     let (server, script) = (setup.binary.display(), dir.join("server"));
     let text = format!("#!/bin/sh -e\necho $$ >\"$CGROUP/cgroup.procs\"\nexec '{server}' \"$@\"\n");
     fs::write(&script, text).unwrap();
@@ -88,13 +121,14 @@ async fn flag_overrides_budget_unless_too_small() {
 #[tokio::test]
 async fn limited_members_serve_keys_under_load() {
     let keys: usize = env::var("ORRERY_MEMORY_KEYS").map_or(5_000, |keys| keys.parse().unwrap());
-    let create = |member| Cgroup::create(&format!("orrery-{}-{member}", process::id()));
+    let create =
+        |member| Cgroup::create(&format!("orrery-{}-{member}", process::id()), LIMIT_BYTES);
     let groups = match (0..3).map(create).collect::<io::Result<Vec<_>>>() {
         Ok(groups) => groups,
         Err(error) => return machine::skip(&format!("no memory cgroup: {error}")),
     };
     let dir = tempfile::tempdir().unwrap();
-    let cluster = start_in(&groups, dir.path()).await;
+    let cluster = start_in(Setup::new(3), &groups, dir.path()).await;
     let clients = [cluster.client(0).await, cluster.client(1).await, cluster.client(2).await];
     let client = |i: usize| clients[i % 3].kv_client();
     let key = |i: usize| format!("/registry/pods/{:049}", i * 7_919 % keys);

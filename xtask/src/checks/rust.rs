@@ -93,6 +93,20 @@ pub(crate) const TASKS: &[Task] = &[
         let test = processes(sh, "--nocapture cluster::memory::limited")?;
         Ok(test.env("ORRERY_BIN", shipped(sh)?).env("ORRERY_MEMORY_KEYS", "1000000").run()?)
     }),
+    task(
+        "memory-stress",
+        "bursts of every method (root; SECONDS=1800, MIB=256, SCALE=1, SEED=7, ONLY=/Range)",
+        |sh| {
+            for name in ["SECONDS", "MIB", "SCALE", "ONLY"] {
+                if let Some(value) = option(sh, name) {
+                    sh.set_var(format!("ORRERY_STRESS_{name}"), value);
+                }
+            }
+            let test = processes(sh, "--ignored --nocapture cluster::memory::stress")?;
+            let test = test.env("ORRERY_STRESS_SEED", new_seed(sh));
+            Ok(test.env("ORRERY_BIN", shipped(sh)?).run()?)
+        },
+    ),
     task("jepsen-build", "the fault test harness; see jepsen/README.md", |sh| jepsen(sh).map(drop)),
     task("jepsen-probe", "list the faults that this machine can inject (root)", |sh| {
         Ok(jepsen(sh)?.arg("probe").run()?)
@@ -107,7 +121,8 @@ pub(crate) const TASKS: &[Task] = &[
     }),
 ];
 
-const CLUSTER_TESTS: &str = "cluster:: --include-ignored --skip big_restart:: --test-threads=1";
+const CLUSTER_TESTS: &str =
+    "cluster:: --include-ignored --skip big_restart:: --skip memory::stress --test-threads=1";
 
 /// The crates that a simulation spends its time in, without their prefix `orrery-`.
 const SIMULATED: &str =

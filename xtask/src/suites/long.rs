@@ -50,6 +50,7 @@ const GO_STEPS: &[&str] = &[
 const ROOT_STEPS: &[&str] = &[
     "jepsen-smoke",
     "memory-limit",
+    "memory-stress",
     "deb-test",
     "systemd-test",
     "compose-test",

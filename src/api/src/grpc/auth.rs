@@ -4,6 +4,7 @@
 //! Reads are linearizable, as in etcd, and checked in the same view.
 
 use bytes::Bytes;
+use prost::Message;
 use tonic::{Request, Response};
 
 use crate::grpc::{RpcResult, credentials, header::Header};
@@ -31,6 +32,9 @@ use orrery_types::Revision;
 
 /// Name of the superuser role.
 const ROOT: &str = "root";
+
+/// Above the length of a bcrypt hash in base64.
+const PASSWORD_HASH_BYTES_MAX: usize = 128;
 
 pub(crate) struct Auth {
     pub(crate) router: orrery_member::RequestRouter,
@@ -66,7 +70,7 @@ impl auth_server::Auth for Auth {
         &self,
         req: Request<AuthUserGrantRoleRequest>,
     ) -> RpcResult<AuthUserGrantRoleResponse> {
-        let header = self.change(req).await?;
+        let header = self.add(&credentials::extract(&req), req.into_inner()).await?;
         Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
@@ -79,7 +83,7 @@ impl auth_server::Auth for Auth {
     }
 
     async fn role_add(&self, req: Request<AuthRoleAddRequest>) -> RpcResult<AuthRoleAddResponse> {
-        let header = self.change(req).await?;
+        let header = self.add(&credentials::extract(&req), req.into_inner()).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
@@ -95,7 +99,7 @@ impl auth_server::Auth for Auth {
         &self,
         req: Request<AuthRoleGrantPermissionRequest>,
     ) -> RpcResult<AuthRoleGrantPermissionResponse> {
-        let header = self.change(req).await?;
+        let header = self.add(&credentials::extract(&req), req.into_inner()).await?;
         Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -112,7 +116,7 @@ impl auth_server::Auth for Auth {
         let creds = credentials::extract(&req);
         let add = req.into_inner();
         let add = self.auth.hash_user_add(add).await?;
-        let header = self.change_as(&creds, add).await?;
+        let header = self.add(&creds, add).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
@@ -124,7 +128,12 @@ impl auth_server::Auth for Auth {
         let creds = credentials::extract(&req);
         let change = req.into_inner();
         let change = self.auth.hash_password_change(change).await?;
-        let header = self.change_as(&creds, change).await?;
+        // A password can be changed at the limit, unless the client sends an overlong hash.
+        let header = if change.hashed_password.len() > PASSWORD_HASH_BYTES_MAX {
+            self.add(&creds, change).await?
+        } else {
+            self.change_as(&creds, change).await?
+        };
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
@@ -208,6 +217,17 @@ impl Auth {
         change: impl Operation<Reply = Revision>,
     ) -> Result<Option<ResponseHeader>, Error> {
         let permit = self.admission.admit_root(creds).await?;
+        Ok(self.header.at(self.router.propose(&permit, change).await?))
+    }
+
+    /// Like [`Auth::change_as`], for a change that takes memory on every member.
+    async fn add(
+        &self,
+        creds: &PresentedCredentials,
+        change: impl Operation<Reply = Revision> + Message,
+    ) -> Result<Option<ResponseHeader>, Error> {
+        let permit = self.admission.admit_root(creds).await?;
+        self.admission.admit_access(&permit, change.encoded_len()).await?;
         Ok(self.header.at(self.router.propose(&permit, change).await?))
     }
 

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc};
 use axum::extract::ConnectInfo;
 use http::{Extensions, HeaderMap};
 
-use crate::grpc::http_header;
+use crate::{grpc::http_header, memory::CallMemory};
 use orrery_requests::PresentedCredentials;
 
 /// Request extension with the name in the connection's verified client certificate.
@@ -62,6 +62,7 @@ pub fn for_gateway(received: &Extensions) -> Extensions {
     if let Some(address) = received.get::<ConnectInfo<SocketAddr>>() {
         forwarded.insert(*address);
     }
+    forwarded.insert(CallMemory::of(received));
     forwarded
 }
 

@@ -25,6 +25,8 @@ pub(crate) enum RpcError {
     },
     /// The client's `grpc-timeout` has expired.
     DeadlineExceeded,
+    /// The client has not sent the rest of its request in time.
+    Unfinished,
     /// The `grpc-encoding` is not supported.
     UnknownEncoding(String),
     DecompressedTooLarge {

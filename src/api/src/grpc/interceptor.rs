@@ -1,10 +1,9 @@
-//! Middleware for every RPC: readiness and role checks, message size limits, deadlines and metrics.
+//! Middleware for every RPC: readiness and role checks, size and memory limits, deadlines and metrics.
 
 mod compression;
 mod fast_path;
 mod frames;
 mod operations;
-mod read_ahead;
 mod request;
 mod response;
 
@@ -34,8 +33,9 @@ use crate::grpc::{
     method::{self, Access, Method},
     readiness::Readiness,
     redirect::{RedirectScope, Redirection, StreamEnd, redirected},
-    request_log, require_leader, retry,
+    refused, request_log, require_leader, retry,
 };
+use crate::memory::CallMemory;
 use orrery_requests::{PresentedCredentials, RequiredRole, observe};
 use orrery_settings::Settings;
 
@@ -97,6 +97,11 @@ impl Interceptor {
         let method = &method::ALL[index];
         self.name_method(method, request.extensions_mut());
         let call = response::Call::start(self.clone(), index, request.headers());
+        if method.is_lasting()
+            && let Err(refusal) = CallMemory::of(request.extensions()).make_lasting(0)
+        {
+            return call.respond(refused(refusal).into_http(), None);
+        }
         let redirection = self.redirection.as_ref().filter(|_| method.kind.is_stream());
         let stream_end = redirection.and_then(|r| r.stream_end(method, &mut request));
         let mut abort = self.abort_signal(method, request.headers(), stream_end);
@@ -185,15 +190,17 @@ impl Interceptor {
     ) -> Response {
         let method = &method::ALL[index];
         let limit = self.settings.message_bytes_max();
-        let memory = request::RequestMemory::default();
-        let request = request.map(|mut body| {
-            if method.kind == method::Kind::BidiStream {
-                body = axum::body::Body::new(read_ahead::ReadAhead::new(body));
-            }
-            let body = request::LimitedBody::new(body, limit, &self.metrics, index);
-            axum::body::Body::new(body.reserving(&memory))
+        let memory = CallMemory::of(request.extensions());
+        let request = request.map(|body| {
+            let body = request::LimitedBody::new(body, limit, &self.metrics, index, memory.clone());
+            axum::body::Body::new(body)
         });
-        let mut request = encoding.decompress(request, limit);
+        let mut request = encoding.decompress(request, limit, method.request_expansion());
+        if !method.bounds_its_response()
+            && let Err(refusal) = memory.reserve(orrery_memory::limits::listing_bytes()).await
+        {
+            return refused(refusal).into_http();
+        }
         if method.is_txn() {
             request = match operations::check_request(request, &self.settings).await {
                 Ok(request) => request,

@@ -7,19 +7,21 @@ mod charging;
 pub(crate) mod large_response;
 mod point_reads;
 mod range_stream;
+mod read_memory;
 mod read_only;
 mod reads;
 mod request_log;
 mod unmigrated_keys;
-mod write_response;
+mod write_memory;
 
 use std::pin::pin;
 
+use prost::Message;
 use tonic::{Request, Response, Status};
 
 use self::{
     charging::{cost_fn, must_settle},
-    write_response::Reads,
+    write_memory::WriteCost,
 };
 use crate::grpc::{
     RpcResult,
@@ -30,6 +32,7 @@ use crate::grpc::{
     readiness::Readiness,
     validate,
 };
+use crate::memory::CallMemory;
 use orrery_member::{Permit, RequestRouter};
 use orrery_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -154,8 +157,12 @@ impl Kv {
         request: Request<PutRequest>,
     ) -> RpcResult<PutResponse> {
         let log = request_log::start(&request, &self.settings);
+        let memory = request.get_ref().prev_kv.then(|| CallMemory::of(request.extensions()));
         let put = request.into_inner();
         let write = pin!(async {
+            if let Some(memory) = memory {
+                self.reserve(&memory, WriteCost::of_put(&put)).await?;
+            }
             let mut response = self.router.propose(&permit, put).await?;
             self.header.fill(&mut response.header);
             Ok(Response::new(response))
@@ -169,12 +176,14 @@ impl Kv {
         request: Request<DeleteRangeRequest>,
     ) -> RpcResult<DeleteRangeResponse> {
         let log = request_log::start(&request, &self.settings);
+        let memory = CallMemory::of(request.extensions());
         let delete = request.into_inner();
         let write = pin!(async {
-            let memory = self.reserve(Reads::of_delete(&delete)).await?;
+            self.reserve(&memory, WriteCost::of_delete(&delete)).await?;
             let mut response = self.router.propose(&permit, delete).await?;
             self.header.fill(&mut response.header);
-            Ok(offload::respond_holding(response, memory))
+            memory.reserve_at_most(2 * response.encoded_len());
+            Ok(offload::respond(response))
         });
         observe(write, log).await
     }
@@ -190,11 +199,13 @@ impl Kv {
                 return self.read_txn(request, serializable).await;
             }
             // A transaction that may write goes through the log, so no consistency level applies.
+            let memory = CallMemory::of(request.extensions());
             let txn = request.into_inner();
-            let memory = self.reserve(Reads::of_txn(&txn)).await?;
+            self.reserve(&memory, WriteCost::of_txn(&txn)).await?;
             let mut response = self.router.propose(&permit, txn).await?;
             self.header.fill(&mut response.header);
-            Ok(offload::respond_holding(response, memory))
+            memory.reserve_at_most(2 * response.encoded_len());
+            Ok(offload::respond(response))
         });
         observe(call, log).await
     }

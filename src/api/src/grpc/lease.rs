@@ -12,8 +12,10 @@ use crate::grpc::{
     admission::{CallAdmission, run_charged},
     credentials,
     header::Header,
-    validate,
+    offload::offload,
+    refused, validate,
 };
+use crate::memory::CallMemory;
 use orrery_member::Node;
 use orrery_member::RequestRouter;
 use orrery_proto::{
@@ -24,7 +26,7 @@ use orrery_proto::{
     },
     rate_limit::cost::{self, OpCost},
 };
-use orrery_requests::{Error, Freshness, PresentedCredentials, Reader};
+use orrery_requests::{Freshness, PresentedCredentials, Reader};
 use orrery_state_machine::Authorizer;
 use orrery_tables::auth::Access;
 use orrery_telemetry::METRICS;
@@ -77,8 +79,9 @@ impl lease_server::Lease for Lease {
             let creds = creds.clone();
             async move { service.renew(&creds, id).await }
         };
+        let share = CallMemory::of(req.extensions()).share().clone();
         let requests = req.into_inner().inspect_err(on_error);
-        Ok(Response::new(keep_alive::responses(requests, renew).boxed()))
+        Ok(Response::new(keep_alive::responses(requests, share, renew).boxed()))
     }
 
     async fn lease_time_to_live(
@@ -114,12 +117,13 @@ impl Lease {
         req: Request<LeaseTimeToLiveRequest>,
     ) -> RpcResult<LeaseTimeToLiveResponse> {
         let creds = credentials::extract(&req);
+        let memory = CallMemory::of(req.extensions());
         let req = req.into_inner();
         let LeaseTimeToLiveRequest { id, keys: with_keys } = req;
         let (ttl, keys) = match LeaseId::from_wire(id) {
             Some(id) => {
                 let ttl = self.router.time_to_live(id).await?;
-                (ttl, if with_keys { self.keys(&creds, id).await? } else { Vec::new() })
+                (ttl, if with_keys { self.keys(&creds, &memory, id).await? } else { Vec::new() })
             }
             None => (None, Vec::new()),
         };
@@ -151,7 +155,12 @@ impl Lease {
     }
 
     /// Returns the keys attached to a lease, if the caller may read all of them.
-    async fn keys(&self, creds: &PresentedCredentials, id: LeaseId) -> Result<Vec<Bytes>, Error> {
+    async fn keys(
+        &self,
+        creds: &PresentedCredentials,
+        memory: &CallMemory,
+        id: LeaseId,
+    ) -> Result<Vec<Bytes>, Status> {
         let read = self.reader.read_view(Freshness::Linearizable, None).await?;
         let view = self.router.refresh(read, Freshness::Linearizable).await?.view;
         let unmigrated = self.router.migration.unmigrated_lease_keys(id).await?;
@@ -160,7 +169,11 @@ impl Lease {
             unmigrated.iter().try_for_each(|key| authz.keys(Access::Read, key, &Bytes::new()))
         };
         self.calls.admission.check(creds, &view, check).await?;
-        let mut keys = view.lease_keys(id)?;
+        let measure = move || Ok((view.lease_deletion_bytes(id)?, view));
+        let (bytes, view) = offload(measure).await?;
+        // Listed and encoded, the keys take at most a third as much as when they are deleted.
+        memory.reserve(bytes / 3).await.map_err(refused)?;
+        let mut keys = offload(move || Ok(view.lease_keys(id)?)).await?;
         keys.extend(unmigrated);
         Ok(keys)
     }

@@ -10,8 +10,12 @@ use bytes::Bytes;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
-use crate::grpc::{admission::set_cost, kv::Kv, lease::Lease};
+use crate::{
+    grpc::{admission::set_cost, kv::Kv, lease::Lease, status},
+    memory::CallMemory,
+};
 use orrery_member::{Node, Permit};
+use orrery_memory::Refusal;
 use orrery_proto::{
     etcdserverpb::{
         DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, RangeRequest, RangeResponse,
@@ -78,7 +82,15 @@ impl Client {
     pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
         // This client's watches are local, so the keys must be local too.
         self.kv().router.check_local(&range)?;
-        Ok(self.record(self.kv().range(self.request(range)).await?))
+        loop {
+            match self.kv().range(self.request(range.clone())).await {
+                // A waiter must not lose its place in the queue. Each attempt has waited for memory.
+                Err(error)
+                    if status::refusal(&error) == Some(Refusal::Busy)
+                        && self.memory().is_lasting() => {}
+                response => return Ok(self.record(response?)),
+            }
+        }
     }
 
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
@@ -128,6 +140,11 @@ impl Client {
         self.kv().calls.admission.note_watch(&creds, "Observe", keys).await
     }
 
+    /// Returns the memory of the caller's call.
+    pub(crate) fn memory(&self) -> CallMemory {
+        CallMemory::of(&self.extensions)
+    }
+
     /// Fills in a header, except for its revision.
     pub(crate) fn fill_header(&self, header: &mut Option<ResponseHeader>) {
         self.kv().header.fill(header);
@@ -154,6 +171,9 @@ impl Client {
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
-        Request::from_parts(self.metadata.clone(), self.extensions.clone(), message)
+        let mut extensions = self.extensions.clone();
+        // What this request reserves must end with it, although the caller may go on waiting.
+        extensions.insert(CallMemory::unopened(self.memory().share()));
+        Request::from_parts(self.metadata.clone(), extensions, message)
     }
 }

@@ -2,13 +2,14 @@
 
 use std::time::Instant;
 
+use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use crate::grpc::{
     RpcResult, credentials, downgrade::downgrade, error::RpcError, header::Header,
-    offload::offload, snapshot, version,
+    offload::holding, snapshot, version,
 };
 use orrery_member::{Admission, Membership, Node, StatusHandle};
 use orrery_proto::etcdserverpb::{
@@ -30,6 +31,10 @@ pub const ALLOW_STALE_HEADER: &str = "x-allow-stale";
 
 /// With that header, root's `NAME:PASSWORD`, because no token can be issued without a quorum.
 pub const LOGIN_HEADER: &str = "x-login-bin";
+
+/// Limits the hashes of the whole store in progress. Each holds several rows in memory, and goes on
+/// after its call is cancelled.
+static HASH_TURNS: Semaphore = Semaphore::const_new(2);
 
 pub(crate) struct Maintenance {
     status: StatusHandle,
@@ -66,7 +71,13 @@ impl maintenance_server::Maintenance for Maintenance {
     }
 
     async fn hash_kv(&self, req: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
-        let (result, rev) = self.reader.hash_kv(req.into_inner().revision).await?;
+        let turn = HASH_TURNS.acquire().await;
+        let reader = self.reader.clone();
+        let hash = uncancelled(async move {
+            let _turn = turn;
+            reader.hash_kv(req.into_inner().revision).await
+        });
+        let (result, rev) = hash.await?;
         let header = self.header.at(rev);
         Ok(Response::new(HashKvResponse {
             header,
@@ -129,9 +140,10 @@ impl maintenance_server::Maintenance for Maintenance {
 
     /// The hash depends on the local storage layout, so it is not comparable between members.
     async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
+        let turn = HASH_TURNS.acquire().await;
         let view = self.reader.view(Freshness::Any).await?;
         let header = self.header.at(view.keys().revision());
-        let hash = offload(move || {
+        let hash = holding(turn, move || {
             let start = Instant::now();
             let hash = view.checksum()?;
             METRICS.keys.hash.observe(start.elapsed());

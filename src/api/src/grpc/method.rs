@@ -163,6 +163,35 @@ impl Method {
         }
     }
 
+    /// Returns whether a call stays until its client ends it.
+    pub(crate) fn is_lasting(&self) -> bool {
+        self.is_long_lived() && !matches!(self.service, KV | MAINTENANCE)
+    }
+
+    /// Returns the memory of a decoded request, as a multiple of its size. A list of empty messages
+    /// takes about 100 times its size, which is assumed of every service that is not listed here.
+    pub(crate) fn request_expansion(&self) -> usize {
+        match self.service {
+            // Keys and values are not copied, and the operations of a transaction are counted.
+            KV | LEASE => 1,
+            // Names are copied.
+            WATCH | AUTH | LOCK | ELECTION | MAINTENANCE | HEALTH => 4,
+            _ => 100,
+        }
+    }
+
+    /// Returns whether the response is small, or the handler reserves its memory. For any other
+    /// method, the interceptor reserves enough for the longest listing.
+    pub(crate) fn bounds_its_response(&self) -> bool {
+        match (self.service, self.name) {
+            (LEASE, "LeaseLeases") | (MAINTENANCE, "Snapshot") => false,
+            (AUTH, "UserGet" | "UserList" | "RoleGet" | "RoleList") => false,
+            (KV | WATCH | LEASE | AUTH | LOCK | ELECTION, _) => true,
+            (CLUSTER | MAINTENANCE | DIAGNOSIS | HEALTH, _) | (REGIONS, "Show") => true,
+            _ => false,
+        }
+    }
+
     /// Returns whether an RPC may block indefinitely, so that shutdown must abort it.
     pub(crate) fn is_long_lived(&self) -> bool {
         self.waits_in_queue() || self.kind.is_stream()
@@ -282,6 +311,14 @@ pub(crate) fn index_of(path: &str) -> Option<usize> {
     let (service, name) = split_path(path)?;
     // About 30 short comparisons on average, most of which stop at the length.
     ALL.iter().position(|method| method.name == name && method.service == service)
+}
+
+/// Returns whether the method at `path` may use the reserve of the memory account.
+pub(crate) fn is_essential(path: &str) -> bool {
+    matches!(
+        split_path(path),
+        Some((LEASE, "LeaseKeepAlive") | (MAINTENANCE, "Status") | (HEALTH | DIAGNOSIS, _))
+    )
 }
 
 pub(crate) fn is_service(service: &str) -> bool {

@@ -3,7 +3,7 @@
 
 use std::{
     pin::{Pin, pin},
-    sync::{Arc, LazyLock},
+    sync::LazyLock,
     task::{Context, Poll, ready},
     thread,
     time::Duration,
@@ -18,7 +18,6 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
 use crate::grpc::status;
-use orrery_memory::Reservation;
 use orrery_requests::{Meter, measure, yielding};
 use orrery_tables::mvcc;
 
@@ -88,31 +87,14 @@ fn metered<T>(read: impl FnOnce() -> T) -> impl FnOnce() -> T {
 
 /// Response extension that selects a response for [`encode_large`].
 #[derive(Clone)]
-struct LargeResponse(Option<Arc<Reservation>>);
-
-/// Encoded bytes that keep their reservation until they are sent.
-struct Reserved {
-    bytes: Bytes,
-    _memory: Option<Arc<Reservation>>,
-}
-
-impl AsRef<[u8]> for Reserved {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
+struct LargeResponse;
 
 /// Wraps `message` in a response, which is marked if it is large.
 pub(crate) fn respond<T: Message>(message: T) -> Response<T> {
-    respond_holding(message, None)
-}
-
-/// Like [`respond`], and holds `memory` until the response is sent.
-pub(crate) fn respond_holding<T: Message>(message: T, memory: Option<Reservation>) -> Response<T> {
     let is_large = message.encoded_len() > LARGE_BYTES;
     let mut response = Response::new(message);
     if is_large {
-        response.extensions_mut().insert(LargeResponse(memory.map(Arc::new)));
+        response.extensions_mut().insert(LargeResponse);
     }
     response
 }
@@ -121,15 +103,16 @@ pub(crate) fn respond_holding<T: Message>(message: T, memory: Option<Reservation
 ///
 /// All RPCs of a connection share one task, which encoding a 50 MB response would stall.
 pub(crate) fn encode_large(response: axum::response::Response) -> axum::response::Response {
-    let Some(LargeResponse(memory)) = response.extensions().get().cloned() else { return response };
+    if response.extensions().get::<LargeResponse>().is_none() {
+        return response;
+    }
     response.map(|mut body| {
         let frames = tokio::task::spawn_blocking(move || {
             let mut frames = Frames::new();
             let mut next =
                 || block_on(std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)));
             while let Some(frame) = next() {
-                let hold = |bytes| Bytes::from_owner(Reserved { bytes, _memory: memory.clone() });
-                frames.push(frame.map(|frame| frame.map_data(hold)));
+                frames.push(frame);
             }
             frames
         });

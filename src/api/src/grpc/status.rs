@@ -14,6 +14,21 @@ use orrery_requests::status::{
 };
 use orrery_watch_hub::EncodeError;
 
+/// Returns the status of a request that exceeds a limit of the member's memory.
+pub(crate) fn refused(refusal: orrery_memory::Refusal) -> Status {
+    orrery_requests::Error::Memory(refusal).into()
+}
+
+/// Returns the cause of a status that [`refused`] has created.
+pub(crate) fn refusal(status: &Status) -> Option<orrery_memory::Refusal> {
+    std::error::Error::source(status)?.downcast_ref().copied()
+}
+
+/// Returns the status of a request whose body has not arrived in time.
+pub(crate) fn unfinished() -> Status {
+    RpcError::Unfinished.into()
+}
+
 /// Returns an OK status that ends a stream with `trailers`.
 pub(crate) fn ok_with(trailers: MetadataMap) -> Status {
     Status::with_metadata(Code::Ok, "", trailers)
@@ -113,6 +128,11 @@ impl From<RpcError> for Status {
                 return Status::new(Code::ResourceExhausted, text);
             }
             RpcError::DeadlineExceeded => (Code::DeadlineExceeded, "context deadline exceeded"),
+            RpcError::Unfinished => (
+                Code::Unavailable,
+                "etcdserver: the request has not arrived in time: the limit is 60 s, or a pause of \
+                 3 s while the member is short of memory",
+            ),
             RpcError::UnknownEncoding(name) => {
                 let text =
                     format!("grpc: Decompressor is not installed for grpc-encoding {name:?}");
@@ -173,8 +193,12 @@ impl From<LockError> for Status {
 }
 
 /// Converts an error that Lock or Election got from another service. etcd calls those through an
-/// in-process client, which keeps the message but loses the code.
+/// in-process client, which keeps the message but loses the code. A refusal for memory is not one of
+/// etcd's errors, and keeps its code.
 pub(crate) fn strip_code(status: Status) -> Status {
+    if refusal(&status).is_some() {
+        return status;
+    }
     Status::new(Code::Unknown, status.message())
 }
 
@@ -202,13 +226,14 @@ pub(crate) fn cancel_reason(status: &Status) -> String {
         Code::InvalidArgument => "InvalidArgument",
         Code::Unauthenticated => "Unauthenticated",
         Code::FailedPrecondition => "FailedPrecondition",
+        Code::ResourceExhausted if refusal(status).is_some() => "ResourceExhausted",
         _ => "PermissionDenied",
     };
     format!("rpc error: code = {code} desc = {}", status.message())
 }
 
 /// Converts a request body error: a rejection by the interceptor, or a connection error.
-pub(crate) fn from_body(error: axum::Error) -> Status {
+pub fn from_body(error: axum::Error) -> Status {
     Status::from_error(error.into_inner())
 }
 

@@ -34,8 +34,10 @@ use self::{
 use crate::grpc::{
     Service, consistency::ReadPolicy, credentials, header::Header, redirect::EndNotice, status,
 };
+use crate::memory::CallMemory;
 use orrery_member::RequestRouter;
 use orrery_member::{Admission, Node};
+use orrery_memory::{Class, Refusal, Share};
 use orrery_proto::etcdserverpb::{
     ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion, watch_server,
@@ -51,6 +53,9 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Number of jitter steps, which lengthen the interval by up to 10% so that streams opened together
 /// do not all notify at once.
 const JITTER_STEPS: u32 = 16;
+
+/// Memory of a watcher without its keys, in bytes: its entries in the stream's and the hub's index.
+const WATCHER_BYTES: usize = 768;
 
 #[derive(Clone)]
 pub(crate) struct Watch {
@@ -105,8 +110,9 @@ impl watch_server::Watch for Watch {
         let split = SplitStream::new(&self.router);
         let session = session.metered(admission.payer(&creds).await);
         let is_split = split.is_some();
+        let share = CallMemory::of(request.extensions()).share().clone();
         let admit = async move |create: &WatchCreateRequest, watchers: &mut Watchers| {
-            admit_watcher(&admission, &creds, create, watchers).await?;
+            admit_watcher(&admission, &creds, &share, create, watchers).await?;
             // A prefix migration may have been applied since the stream was opened.
             if !is_split {
                 router.check_local(create)?;
@@ -137,6 +143,7 @@ fn interval(period: Duration, nth: u32) -> Interval {
 async fn admit_watcher(
     admission: &Admission,
     creds: &PresentedCredentials,
+    share: &Share,
     create: &WatchCreateRequest,
     watchers: &mut Watchers,
 ) -> Result<(), Status> {
@@ -147,12 +154,14 @@ async fn admit_watcher(
     // An empty key means the smallest key.
     let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
     let range = KeyRange::from_wire(key, create.range_end.clone());
+    let bytes = WATCHER_BYTES + create.key.len() + create.range_end.len();
+    let _charge = share.charge(Class::Lasting, bytes).map_err(status::refused)?;
     let _audited = admission.admit_watcher(creds, create, &range).await?;
     if watchers.access.is_none() {
         // Boxed because the future is needed only once.
         watchers.access = Some(Box::new(Box::pin(admission.read_access(creds)).await?));
     }
-    watchers.pending = Some(Admitted { range, _audited });
+    watchers.pending = Some(Admitted { range, _audited, _charge });
     Ok(())
 }
 
@@ -282,14 +291,21 @@ where
         Ok(responses)
     }
 
-    async fn request(&mut self, request: WatchRequest) -> Result<(), orrery_requests::Error> {
-        let denied = match &request.request_union {
+    async fn request(&mut self, mut request: WatchRequest) -> Result<(), Status> {
+        let denied = match &mut request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
+                // A watcher must not pin the buffer that its request was decoded from.
+                create.key = Bytes::copy_from_slice(&create.key);
+                create.range_end = Bytes::copy_from_slice(&create.range_end);
                 (self.admit)(create, &mut self.watchers).await.err()
             }
             Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => None,
         };
         match (denied, &mut self.split, request.request_union) {
+            // Clients give up a cancelled watcher, whereas they open a stream again.
+            (Some(status), ..) if status::refusal(&status) == Some(Refusal::Busy) => {
+                return Err(status);
+            }
             (Some(status), ..) => self.session.reject(status::cancel_reason(&status)),
             // Boxed because the future is large and rarely needed.
             (None, Some(split), Some(req)) => {
@@ -345,6 +361,7 @@ mod tests {
         };
         let admit = async |create: &WatchCreateRequest, _: &mut Watchers| match create.key.as_ref()
         {
+            b"busy" => Err(status::refused(Refusal::Busy)),
             b"secret" => Err(orrery_requests::Error::InvalidToken.into()),
             _ => Ok(()),
         };
@@ -390,6 +407,13 @@ mod tests {
         assert!(responses.next().await.unwrap().is_err());
         assert!(responses.next().await.is_none());
         assert_eq!(hub.stats().streams, 0);
+    }
+
+    #[tokio::test]
+    async fn busy_member_ends_the_stream_instead_of_the_watcher() {
+        let (mut requests, mut responses) = open(&MemStore::default().hub());
+        requests.send(create("busy", false)).await.unwrap();
+        assert_eq!(responses.next().await.unwrap().unwrap_err().code(), tonic::Code::Unavailable);
     }
 
     #[tokio::test]

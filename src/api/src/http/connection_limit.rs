@@ -1,5 +1,5 @@
-//! The client connection limit. Each connection takes a file descriptor, and failing to open the
-//! next log segment is fatal.
+//! The client connection limit. Each connection takes memory and a file descriptor, and failing to
+//! open the next log segment is fatal.
 //!
 //! At the limit, new clients wait to be accepted, as in etcd. One of them may be a liveness probe,
 //! whose timeout would get the member killed. Some slots are therefore reserved for connections
@@ -20,6 +20,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use orrery_memory::{ACCOUNT, Charge, Class, Share, limits::CONNECTION_BYTES};
 use orrery_telemetry::Registrar;
 
 /// 1/16 of the slots is reserved for connections that make no RPCs.
@@ -62,6 +63,9 @@ struct Inner {
 pub(super) struct Slot {
     limiter: ConnectionLimiter,
     _permit: OwnedSemaphorePermit,
+    share: Share,
+    /// For the connection's own buffers.
+    _charge: Charge,
     /// Set once the connection is allowed to make RPCs.
     rpc_permit: OnceLock<OwnedSemaphorePermit>,
     rpc_started: Notify,
@@ -94,7 +98,7 @@ impl ConnectionLimiter {
         registry.register("orrery_client_connections", "Open client connections", open.clone());
         registry.register(
             "orrery_client_connections_max",
-            "Maximum client connections allowed by the open file limit",
+            "Maximum client connections allowed by the open file limit and the memory",
             max,
         );
         registry.register(
@@ -111,9 +115,15 @@ impl ConnectionLimiter {
             Err(_) => self.evict_and_acquire().await,
         };
         self.0.open.inc();
+        let share = Share::new(&ACCOUNT);
+        let mut charge = share.empty(Class::Lasting);
+        // The limit bounds these charges, and a new connection may be that of a probe.
+        charge.force(CONNECTION_BYTES);
         Slot {
             limiter: self.clone(),
             _permit: permit,
+            share,
+            _charge: charge,
             rpc_permit: OnceLock::new(),
             rpc_started: Notify::new(),
             queued_rpcs: AtomicUsize::new(0),
@@ -144,8 +154,8 @@ impl ConnectionLimiter {
             *last_warned = Some(Instant::now());
             tracing::warn!(
                 limit,
-                "too many client connections for the limit of open files; new connections must \
-                 wait"
+                "too many client connections for the limit of open files or for the member's \
+                 memory; new connections must wait"
             );
         }
     }
@@ -154,6 +164,11 @@ impl ConnectionLimiter {
 const NEVER_CLOSED: &str = "semaphore is never closed";
 
 impl Slot {
+    /// Returns what the connection holds of the memory account.
+    pub(super) fn share(&self) -> &Share {
+        &self.share
+    }
+
     /// Returns whether the connection holds an RPC permit.
     pub(super) fn has_permit(&self) -> bool {
         self.rpc_permit.get().is_some()

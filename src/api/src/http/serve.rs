@@ -1,19 +1,9 @@
 //! The accept loop: connections, TLS and graceful shutdown.
 
-use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use axum::{
-    Router,
-    body::Body,
-    extract::{ConnectInfo, Request},
-    response::Response,
-    routing::future::RouteFuture,
-};
-use futures::{
-    FutureExt,
-    future::{BoxFuture, Either, Map, OptionFuture},
-};
-use hyper::{body::Incoming, service::Service};
+use axum::Router;
+use futures::future::{BoxFuture, OptionFuture};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto::Builder,
@@ -24,17 +14,17 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    calls::{ConnService, ListenerServices},
     client_certificate::{ClientCertificate, EXPIRY_GRACE},
     coalesce::CoalescingWriter,
     connection_limit::{ConnectionLimiter, Slot},
-    drain::DrainOnDrop,
     executor::{InlineExecutor, Spawner},
     first_catch_up::{read_until_request, waiting_resumed},
     go_away::LIMIT_EXCEEDED,
     listener::{Listener, Socket},
     socket::AcceptedSocket,
+    unparsed::Parsed,
 };
-use crate::grpc::{CertificateName, GrpcRoutes, is_grpc};
 use orrery_concurrency::watch;
 use orrery_requests::{AuditEvent, Auditor, Client};
 use orrery_settings::Settings;
@@ -53,8 +43,8 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// too often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// Maximum concurrent HTTP/2 streams; `None` for no limit.
-    pub streams_max: Option<u32>,
+    /// Maximum concurrent HTTP/2 streams. The member's memory may allow fewer.
+    pub streams_max: u32,
     /// Idle time before a keepalive ping; `None` disables pings.
     pub ping_after: Option<Duration>,
     pub ping_timeout: Duration,
@@ -74,7 +64,7 @@ impl From<&Settings> for HttpConfig {
         // As in etcd, 0 for either setting disables pings.
         let pings = !interval.is_zero() && !timeout.is_zero();
         HttpConfig {
-            streams_max: Some(settings.max_concurrent_streams).filter(|max| *max < u32::MAX),
+            streams_max: settings.max_concurrent_streams,
             ping_after: pings.then_some(interval),
             ping_timeout: timeout,
             is_get_only: false,
@@ -109,42 +99,6 @@ const HEADER_LINES_MAX: usize = 4096;
 /// Returns the TLS config for each new connection, so that renewed certificates apply immediately.
 /// It offers `h2`, which gRPC clients require, and `http/1.1`.
 pub type TlsSource = Arc<dyn Fn() -> BoxFuture<'static, Arc<ServerConfig>> + Send + Sync>;
-
-/// The services of a listener: gRPC, and HTTP routes for all other requests.
-#[derive(Clone)]
-pub struct ListenerServices {
-    pub grpc: GrpcRoutes,
-    pub http: Router,
-}
-
-impl From<Router> for ListenerServices {
-    /// Serves both from one router.
-    fn from(router: Router) -> ListenerServices {
-        ListenerServices { grpc: router.clone().into(), http: router }
-    }
-}
-
-/// The response future of a router or of the fast path.
-type ResponseFuture = Either<RouteFuture<Infallible>, Map<BoxFuture<'static, Response>, WrapOk>>;
-type WrapOk = fn(Response) -> Result<Response, Infallible>;
-
-impl ListenerServices {
-    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
-        // `Service::call` needs a mutable router. Cloning one only copies a pointer.
-        if !is_grpc(&request) {
-            let request = request.map(DrainOnDrop::new);
-            return Either::Left(tower::Service::call(&mut self.http.clone(), request));
-        }
-        let attempt = match &self.grpc.fast_path {
-            Some(fast_path) => fast_path.try_serve(request),
-            None => Err(request.map(Body::new)),
-        };
-        match attempt {
-            Ok(future) => Either::Right(future.map(Ok as WrapOk)),
-            Err(req) => Either::Left(tower::Service::call(&mut self.grpc.router.clone(), req)),
-        }
-    }
-}
 
 /// The plaintext and TLS services of a listener. If both are set, the first byte of a connection
 /// selects one, as in etcd.
@@ -322,12 +276,21 @@ impl Server {
             None => Vec::new(),
         };
         let (client, expiry) = client.map(|client| (client.name, client.expiry)).unzip();
-        let service = ConnService { svc, addr, client, slot: slot.clone() };
         let spawner = Spawner::default();
+        let parsed = Parsed::default();
+        let socket = socket.with_authority_filter(consumed).charging_unparsed(parsed.clone());
+        let service = ConnService {
+            services: svc,
+            addr,
+            client,
+            slot: slot.clone(),
+            spawner: spawner.clone(),
+            parsed,
+            buffer: Default::default(),
+        };
         let builder = builder(self.config, spawner.clone());
         let mut rpcs = InlineExecutor::new(spawner);
-        let socket =
-            TokioIo::new(CoalescingWriter::new(socket.with_authority_filter(consumed), addr));
+        let socket = TokioIo::new(CoalescingWriter::new(socket, addr));
         let connection = builder.serve_connection_with_upgrades(socket, service);
         let mut connection = std::pin::pin!(connection);
         let must_close = async {
@@ -351,6 +314,11 @@ impl Server {
                 connection.as_mut().graceful_shutdown();
                 timeout(EXPIRY_GRACE, rpcs.run(connection.as_mut())).await.unwrap_or(Ok(()))
             }
+            () = slot.share().stalled() => {
+                let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
+                tracing::warn!(remote_addr, "closed a stalled client connection to free memory");
+                return;
+            }
             // Queued RPCs have not started, so the client can safely retry them elsewhere.
             () = slot.evicted() => {
                 if slot.has_queued_rpcs() {
@@ -371,63 +339,27 @@ impl Server {
     }
 }
 
-/// The hyper service of one connection. Adds the client's address and certificate name, if any, to
-/// each request.
-struct ConnService {
-    svc: ListenerServices,
-    addr: Option<SocketAddr>,
-    client: Option<CertificateName>,
-    slot: Arc<Slot>,
-}
-
-impl Service<Request<Incoming>> for ConnService {
-    type Response = Response;
-    type Error = Infallible;
-    type Future = Either<ResponseFuture, BoxFuture<'static, Result<Response, Infallible>>>;
-
-    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        if let Some(addr) = self.addr {
-            request.extensions_mut().insert(ConnectInfo(addr));
-        }
-        if let Some(client) = &self.client {
-            request.extensions_mut().insert(client.clone());
-        }
-        if self.slot.has_permit() || is_probe(&request) || self.slot.try_acquire() {
-            return Either::Left(self.svc.call(request));
-        }
-        let svc = self.svc.clone();
-        let slot = self.slot.clone();
-        Either::Right(Box::pin(async move {
-            slot.acquire().await;
-            svc.call(request).await
-        }))
-    }
-}
-
-/// Returns whether a request needs no RPC permit: the gRPC health check and all non-gateway HTTP.
-fn is_probe(request: &Request<Incoming>) -> bool {
-    let path = request.uri().path();
-    if is_grpc(request) { path == "/grpc.health.v1.Health/Check" } else { !path.starts_with("/v3") }
-}
-
 /// Identical to etcd's log message.
 const REJECTED: &str = "rejected connection on client endpoint";
 
 /// Configures a server that detects HTTP/2 or HTTP/1.1 from the client's first bytes.
 fn builder(config: HttpConfig, spawner: Spawner) -> Builder<Spawner> {
     let mut builder = Builder::new(spawner);
+    let calls_max = orrery_memory::limits::calls_per_connection().try_into().unwrap_or(u32::MAX);
     // As in etcd, idle connections do not time out.
     builder
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(None)
+        // Otherwise hyper may copy a response into a buffer, where it is no longer charged.
+        .writev(true)
         .max_headers(HEADER_LINES_MAX)
         .max_buf_size(HEADER_BYTES_MAX as usize);
     builder
         .http2()
         .timer(TokioTimer::new())
         .max_header_list_size(HEADER_BYTES_MAX)
-        .max_concurrent_streams(config.streams_max)
+        .max_concurrent_streams(config.streams_max.min(calls_max))
         .max_pending_accept_reset_streams(HTTP2_RESETS_PENDING_MAX)
         // h2 counts these over a connection's lifetime, so a long-lived one would hit any limit.
         .max_local_error_reset_streams(None)

@@ -9,8 +9,17 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::{authority::AuthorityFilter, connection_limit::Slot};
+use super::{
+    authority::AuthorityFilter,
+    connection_limit::Slot,
+    unparsed::{Parsed, Unparsed},
+};
 use orrery_net::Stream;
+
+/// A read uses up one unit of the task's cooperative budget for this many bytes, which ends a poll
+/// after 512 KiB. h2 decodes all that it can read before any of it is charged, and compressed headers
+/// can take 70 times their size.
+const BYTES_PER_BUDGET_UNIT: usize = 4 << 10;
 
 /// The socket owns its slot because a connection upgraded to a WebSocket outlives the task that
 /// accepted it.
@@ -18,6 +27,8 @@ pub(super) struct AcceptedSocket {
     socket: Stream,
     ahead: ReadAhead,
     slot: Arc<Slot>,
+    /// `None` below TLS, and before HTTP is served.
+    unparsed: Option<Unparsed>,
 }
 
 /// Bytes read from the socket but not yet returned to the reader.
@@ -30,7 +41,7 @@ enum ReadAhead {
 
 impl AcceptedSocket {
     pub(super) fn new(socket: Stream, slot: Arc<Slot>) -> AcceptedSocket {
-        AcceptedSocket { socket, ahead: ReadAhead::Empty, slot }
+        AcceptedSocket { socket, ahead: ReadAhead::Empty, slot, unparsed: None }
     }
 
     pub(super) fn slot(&self) -> &Arc<Slot> {
@@ -61,15 +72,25 @@ impl AcceptedSocket {
         self.ahead = ReadAhead::Filter(filter);
         self
     }
-}
 
-impl AsyncRead for AcceptedSocket {
-    fn poll_read(
-        self: Pin<&mut Self>,
+    /// Charges what is read to the connection's share, until it is `parsed`.
+    pub(super) fn charging_unparsed(self, parsed: Parsed) -> AcceptedSocket {
+        AcceptedSocket { unparsed: Some(Unparsed::new(self.slot.share().clone(), parsed)), ..self }
+    }
+
+    fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let (Poll::Ready(Ok(bytes)), Some(unparsed)) = (&written, &mut self.unparsed) {
+            unparsed.record_write(*bytes);
+        }
+        written
+    }
+
+    fn poll_filtered(
+        &mut self,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let AcceptedSocket { socket, ahead, .. } = self.get_mut();
+        let AcceptedSocket { socket, ahead, .. } = self;
         let mut socket = Pin::new(socket);
         match ahead {
             ReadAhead::Byte(byte) if buf.remaining() > 0 => {
@@ -100,13 +121,37 @@ impl AsyncRead for AcceptedSocket {
     }
 }
 
+impl AsyncRead for AcceptedSocket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Some(unparsed) = &mut self.unparsed {
+            ready!(unparsed.poll_ready(cx));
+        }
+        let before = buf.filled().len();
+        ready!(self.poll_filtered(cx, buf))?;
+        if let Some(unparsed) = &mut self.unparsed {
+            let bytes = buf.filled().len() - before;
+            unparsed.record_read(bytes);
+            for _ in 0..bytes / BYTES_PER_BUDGET_UNIT {
+                let Poll::Ready(unit) = tokio::task::coop::poll_proceed(cx) else { break };
+                unit.made_progress();
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl AsyncWrite for AcceptedSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(cx, bytes)
+        let written = Pin::new(&mut self.socket).poll_write(cx, bytes);
+        self.record_write(written)
     }
 
     fn poll_write_vectored(
@@ -114,7 +159,8 @@ impl AsyncWrite for AcceptedSocket {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(cx, bufs)
+        let written = Pin::new(&mut self.socket).poll_write_vectored(cx, bufs);
+        self.record_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {

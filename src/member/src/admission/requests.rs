@@ -8,7 +8,7 @@ use orrery_proto::etcdserverpb::{
 use orrery_requests::{Freshness, RequestCost, quota::cost};
 use orrery_state_machine::{Authorizer, AuthzError, prefix_quota::Write};
 use orrery_tables::{auth::Access, mvcc::txn::is_serializable};
-use orrery_types::KeyRange;
+use orrery_types::{KeyRange, LeaseId};
 
 /// A key or lease request.
 pub trait Admissible: RequestCost {
@@ -34,6 +34,14 @@ pub trait Admissible: RequestCost {
 
     /// Calls `visit` with each range about which the request may return values.
     fn reads(&self, _visit: &mut dyn FnMut(KeyRange)) {}
+
+    /// Returns whether the request adds a lease.
+    fn grants_lease(&self) -> bool {
+        false
+    }
+
+    /// Calls `visit` with each key that the request may attach to a lease.
+    fn attachments(&self, _visit: &mut dyn FnMut(LeaseId, &[u8])) {}
 
     /// Returns the bytes that count against the storage quota.
     fn quota_bytes(&self) -> u64 {
@@ -79,6 +87,10 @@ impl Admissible for PutRequest {
 
     fn reads(&self, visit: &mut dyn FnMut(KeyRange)) {
         self.range().into_iter().filter(|_| self.prev_kv).for_each(visit);
+    }
+
+    fn attachments(&self, visit: &mut dyn FnMut(LeaseId, &[u8])) {
+        LeaseId::from_wire(self.lease).into_iter().for_each(|id| visit(id, &self.key));
     }
 
     fn quota_bytes(&self) -> u64 {
@@ -151,6 +163,16 @@ impl Admissible for TxnRequest {
         is_serializable(self).map(freshness)
     }
 
+    fn attachments(&self, visit: &mut dyn FnMut(LeaseId, &[u8])) {
+        for op in self.success.iter().chain(&self.failure).filter_map(|op| op.request.as_ref()) {
+            match op {
+                Request::RequestPut(put) => put.attachments(visit),
+                Request::RequestTxn(txn) => txn.attachments(visit),
+                Request::RequestRange(_) | Request::RequestDeleteRange(_) => {}
+            }
+        }
+    }
+
     fn quota_bytes(&self) -> u64 {
         cost::txn(self)
     }
@@ -169,6 +191,10 @@ impl Admissible for CompactionRequest {
 impl Admissible for LeaseGrantRequest {
     fn authorize(&self, authz: Authorizer<'_>) -> Result<(), AuthzError> {
         authz.user()
+    }
+
+    fn grants_lease(&self) -> bool {
+        true
     }
 
     fn quota_bytes(&self) -> u64 {

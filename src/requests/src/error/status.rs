@@ -13,6 +13,7 @@ use std::time::Duration;
 use tonic::{Code, Status};
 
 use crate::Error;
+use orrery_memory::Refusal;
 use orrery_state_machine::Rejection;
 use orrery_tables::{membership, mvcc};
 use orrery_types::Revision;
@@ -44,6 +45,7 @@ impl From<Error> for Status {
             ),
             // etcd defines this as ResourceExhausted, but sends it without a code.
             Error::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
+            Error::Memory(refusal) => return from_refusal(refusal),
             Error::RequestTooLarge => REQUEST_TOO_LARGE,
             Error::TooStale(age) => return too_stale(age),
             Error::SessionNotAvailable { requested, current } => {
@@ -114,6 +116,21 @@ fn too_stale(age: Option<Duration>) -> Status {
         None => "this member does not know how old its state is".to_owned(),
     };
     Status::new(Code::Unavailable, format!("etcdserver: bounded read not available: {reason}"))
+}
+
+/// Also counts the refusal, because each one that a client gets passes through here.
+fn from_refusal(refusal: Refusal) -> Status {
+    orrery_memory::ACCOUNT.count_refusal();
+    let code = match refusal {
+        // Clients retry after this code, and etcd's Go client does so at another member.
+        Refusal::Busy => Code::Unavailable,
+        Refusal::TooLarge(_) | Refusal::TooMany { .. } | Refusal::TooMuch { .. } => {
+            Code::ResourceExhausted
+        }
+    };
+    let mut status = Status::new(code, format!("etcdserver: {refusal}"));
+    status.set_source(std::sync::Arc::new(refusal));
+    status
 }
 
 fn from_pair((code, text): (Code, String)) -> Status {
@@ -228,7 +245,7 @@ fn from_mvcc(error: &mvcc::Error) -> (Code, &'static str) {
         mvcc::Error::FutureRevision(_) => FUTURE_REVISION,
         _ if *error == mvcc::Error::TOO_LARGE => (
             Code::ResourceExhausted,
-            "etcdserver: the response does not fit into the member's memory; retry, or select fewer keys",
+            "etcdserver: the response does not fit into the member's memory; select fewer keys, or give the member more memory",
         ),
         mvcc::Error::Storage(error) => from_storage(error),
     }

@@ -214,7 +214,7 @@ fn connections_max() -> usize {
             "file descriptor limit of etcd process is too low; please set higher"
         );
     }
-    usize::try_from(connections).unwrap_or(usize::MAX)
+    usize::try_from(connections).unwrap_or(usize::MAX).min(orrery_memory::limits::connections())
 }
 
 fn connection_limit(files: u64) -> u64 {

@@ -64,6 +64,20 @@ pub fn roles(rows: &dyn Rows) -> Result<Vec<Role>, Error> {
     all(rows, Table::Roles)
 }
 
+/// Returns the memory, in bytes, of one user, role, permission or granted role that is encoded in
+/// `encoded_len` bytes. Each member holds it in its rules, and twice while it replaces them.
+pub fn entry_bytes(encoded_len: usize) -> usize {
+    256 + 4 * encoded_len
+}
+
+/// Returns the sum of [`entry_bytes`] over all users and roles and their entries.
+pub fn total_bytes(rows: &dyn Rows) -> Result<usize, Error> {
+    let bytes = |encoded_len, entries: usize| entry_bytes(encoded_len) + entries * entry_bytes(0);
+    let of_users = users(rows)?.into_iter().map(|it| bytes(it.encoded_len(), it.roles.len()));
+    let of_role = |role: Role| bytes(role.encoded_len(), role.key_permission.len());
+    Ok(of_users.chain(roles(rows)?.into_iter().map(of_role)).sum())
+}
+
 pub fn put_user(batch: &mut Batch<'_>, user: &User) {
     batch.put(Table::Users, &user.name, user.encode_to_vec());
 }

@@ -26,6 +26,18 @@ pub fn all(rows: &dyn Rows) -> Result<Vec<Lease>, Error> {
     Ok(leases)
 }
 
+/// Returns the number of leases.
+pub fn count(rows: &dyn Rows) -> Result<usize, Error> {
+    let mut cursor = rows.cursor(Table::Leases);
+    cursor.seek(&[])?;
+    let mut leases = 0;
+    while cursor.row().is_some() {
+        leases += 1;
+        cursor.step()?;
+    }
+    Ok(leases)
+}
+
 /// Returns up to `limit` keys attached to any lease, in lease order.
 pub fn first_attached(rows: &dyn Rows, limit: usize) -> Result<Vec<Bytes>, Error> {
     let mut cursor = rows.cursor(Table::LeaseKeys);
@@ -51,6 +63,13 @@ pub fn key_list(rows: &dyn Rows, id: LeaseId) -> Result<KeyList, Error> {
     let mut keys = KeyList::default();
     for_each_key(rows, id, |key| keys.push(key, Some(id)))?;
     Ok(keys)
+}
+
+/// Returns the memory, in bytes, that deleting the keys of a lease takes.
+pub fn deletion_bytes(rows: &dyn Rows, id: LeaseId) -> Result<usize, Error> {
+    let mut bytes = 0;
+    for_each_key(rows, id, |key| bytes += KeyList::bytes_for(key, Some(id)))?;
+    Ok(bytes)
 }
 
 fn for_each_key(rows: &dyn Rows, id: LeaseId, mut f: impl FnMut(&[u8])) -> Result<(), Error> {

@@ -35,6 +35,15 @@ const READ_KEYS_MAX: usize = 1024;
 /// A Range stops filling the block cache after reading this much, about 1/30 of the cache.
 const CACHE_MAX: usize = 8 << 20;
 
+/// A sorted Range with a limit drops rows once it holds twice the limit, and this many more.
+const SORT_SLACK_ROWS: usize = if cfg!(test) { 1 } else { 64 };
+
+/// Memory of a row while it is sorted: the row, the sort's buffer, and the result.
+const SORT_ROW_BYTES: usize = 2 * size_of::<Version>() + size_of::<SubRevision>();
+
+/// A sort of up to this many rows is assumed to have them, which saves counting the keys.
+const SORT_ROWS_ASSUMED: usize = 1024;
+
 /// A Range that is read page by page at a fixed revision. Between pages it holds only its position,
 /// plus 16 bytes per key if the result needs sorting.
 #[derive(Clone, Debug)]
@@ -79,6 +88,24 @@ pub fn range(rows: &dyn Rows, head: Head, request: &RangeRequest) -> Result<Rang
     Ok(RangeResponse { kvs, ..pager.summary() })
 }
 
+/// Returns the memory, in bytes, that a Range needs in order to sort its keys.
+pub(super) fn sort_bytes(
+    rows: &dyn Rows,
+    head: Head,
+    request: &RangeRequest,
+) -> Result<usize, Error> {
+    if request.count_only || request.range_end.is_empty() || !needs_sort(request) {
+        return Ok(0);
+    }
+    let mut held = sort_rows_max(request);
+    if held > SORT_ROWS_ASSUMED {
+        let rev = head.resolve(request.revision)?;
+        let keys = count(rows, &key_range(request), rev, head.revision)?;
+        held = held.min(usize::try_from(keys).unwrap_or(0));
+    }
+    Ok(held * SORT_ROW_BYTES)
+}
+
 impl Pager {
     pub(super) fn new(rows: &dyn Rows, head: Head, request: &RangeRequest) -> Result<Pager, Error> {
         let mut pager = Pager {
@@ -93,12 +120,10 @@ impl Pager {
             batch_size: READ_KEYS_INITIAL,
             read_bytes: 0,
         };
-        let in_order =
-            request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
         if request.count_only {
             pager.count = count(rows, &key_range(request), pager.rev, pager.head_rev)?;
             pager.rest = Rest::Done;
-        } else if !in_order {
+        } else if needs_sort(request) {
             pager.rest = Rest::Sorted(pager.scan_sorted(rows)?, 0);
         }
         Ok(pager)
@@ -125,6 +150,14 @@ impl Pager {
     /// Returns the revision being read.
     pub(super) fn rev(&self) -> Revision {
         self.rev
+    }
+
+    /// Returns the memory, in bytes, of the sorted positions.
+    pub fn sorted_bytes(&self) -> usize {
+        match &self.rest {
+            Rest::Sorted(sorted, _) => size_of_val::<[SubRevision]>(sorted),
+            Rest::Range(_) | Rest::Done => 0,
+        }
     }
 
     /// Returns whether all keys have been read.
@@ -215,7 +248,7 @@ impl Pager {
         Ok(done)
     }
 
-    /// Scans the whole range, sorts it as requested and applies the limit.
+    /// Scans the whole range, and returns its first keys in the requested order.
     fn scan_sorted(&mut self, rows: &dyn Rows) -> Result<Arc<[SubRevision]>, Error> {
         let request = &self.request;
         let limit = limit(request);
@@ -228,11 +261,16 @@ impl Pager {
             Some(_) | None => usize::MAX,
         };
         let mut live = LiveKeys::new(rows, &key_range(request), self.rev)?;
+        let rows_max = sort_rows_max(request);
         let mut hits = Vec::new();
         while let Some(version) = live.step()? {
             self.count += 1;
             if hits.len() < scan_limit && matches_filters(request, &version) {
                 hits.push(version);
+            }
+            if let Some(limit) = limit.filter(|_| hits.len() == rows_max) {
+                // One extra key determines `more`.
+                keep_first(request, rows, &mut hits, limit + 1)?;
             }
         }
         sort(request, rows, &mut hits)?;
@@ -270,6 +308,16 @@ fn limit(request: &RangeRequest) -> Option<usize> {
     usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
 }
 
+fn needs_sort(request: &RangeRequest) -> bool {
+    request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend
+}
+
+/// Returns the number of rows that a sort holds at most.
+fn sort_rows_max(request: &RangeRequest) -> usize {
+    let kept = limit(request).unwrap_or(usize::MAX).saturating_add(1);
+    kept.saturating_mul(2).saturating_add(SORT_SLACK_ROWS)
+}
+
 fn key_range(request: &RangeRequest) -> KeyRange {
     KeyRange::from_wire(request.key.clone(), request.range_end.clone())
 }
@@ -289,6 +337,23 @@ fn matches_filters(request: &RangeRequest, version: &Version) -> bool {
     let created = version.create_revision.get();
     within(modified, request.min_mod_revision, request.max_mod_revision)
         && within(created, request.min_create_revision, request.max_create_revision)
+}
+
+/// Keeps the `count` rows that [`sort`] would put first, in an order in which it still does so
+/// after later keys have been appended.
+fn keep_first(
+    request: &RangeRequest,
+    rows: &dyn Rows,
+    hits: &mut Vec<Version>,
+    count: usize,
+) -> Result<(), orrery_storage::Error> {
+    if request.sort_target() == SortTarget::Key {
+        hits.drain(..hits.len() - count);
+    } else {
+        sort(request, rows, hits)?;
+        hits.truncate(count);
+    }
+    Ok(())
 }
 
 /// Sorts stably: ties stay in key order even when descending, as they do in etcd for small results.

@@ -93,6 +93,8 @@ fn limits() -> impl Strategy<Value = Limits> {
             revisions,
             bytes,
             ready_bytes,
+            // Small values of both make revisions go out in parts.
+            fan_out: revisions,
         },
     );
     (feed, 1usize..200, responses).prop_map(|(feed, read_bytes, responses)| Limits {

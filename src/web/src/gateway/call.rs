@@ -1,14 +1,10 @@
 //! Executes one gateway request as an in-process RPC.
 
-use std::{sync::Arc, time::Duration};
+use std::{sync::Arc, task::Poll, time::Duration};
 
-use axum::{
-    body::{Body, BodyDataStream},
-    extract::Request,
-    response::Response,
-};
+use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use prost_reflect::MessageDescriptor;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Extensions, Status, Streaming, client::Grpc, metadata::MetadataMap};
@@ -17,12 +13,12 @@ use tower::util::MapResponse;
 use super::{
     Gateway, Method,
     error::GatewayError,
-    json::{self, JsonSplitter},
     json_response, metadata,
     reply::{Reply, Sliced},
+    request_body::{Failure, RequestBody},
     transcoder::{Piece, Transcoder},
 };
-use orrery_api::{compute, grpc::for_gateway};
+use orrery_api::{grpc::for_gateway, memory::CallMemory};
 use orrery_proto::RawCodec;
 
 /// The default and maximum timeout.
@@ -88,10 +84,10 @@ impl Call {
         let (deadline, request) = self.read_request(gateway, method, body).await?;
         let mut client = gateway.client();
         let reply = client.server_streaming(request, method.path.clone(), RawCodec);
-        Ok(respond(with_deadline(deadline, reply).await, &method.response, deadline).await)
+        Ok(respond(with_deadline(deadline, reply).await, &method.response, deadline, None).await)
     }
 
-    /// Runs a bidirectional stream. An invalid request half-closes it.
+    /// Runs a bidirectional stream. A malformed request half-closes it, and one beyond a limit ends it.
     pub(super) async fn bidi_stream(
         self,
         gateway: &Gateway,
@@ -99,11 +95,11 @@ impl Call {
         body: Body,
     ) -> Result<Response, GatewayError> {
         let mut client = gateway.client();
-        let requests = requests(body, method.clone(), gateway.json_bytes_max);
+        let (requests, failure) = self.body(gateway, body).messages(method.clone());
         let request = self.request(requests);
         let reply = client.streaming(request, method.path.clone(), RawCodec);
         let reply = with_deadline(self.deadline, reply).await;
-        Ok(respond(reply, &method.response, self.deadline).await)
+        Ok(respond(reply, &method.response, self.deadline, Some(failure)).await)
     }
 
     /// Reads the single message of a request.
@@ -113,13 +109,13 @@ impl Call {
         method: &Method,
         body: Body,
     ) -> Result<(Instant, tonic::Request<Bytes>), GatewayError> {
-        let body = axum::body::to_bytes(body, gateway.json_bytes_max).await.map_err(|_| {
-            GatewayError::new(Code::ResourceExhausted, "grpc: received message larger than max")
-        })?;
-        let desc = method.request.clone();
-        let message = compute::run_sized(body.len(), move || read(&desc, &body)).await?;
+        let message = self.body(gateway, body).message(method.request.clone()).await?;
         let request = self.request(message);
         Ok((self.deadline, request))
+    }
+
+    fn body(&self, gateway: &Gateway, body: Body) -> RequestBody {
+        RequestBody::new(body, CallMemory::of(&self.extensions), gateway.json_bytes_max)
     }
 
     fn request<T>(&self, message: T) -> tonic::Request<T> {
@@ -144,52 +140,25 @@ pub(super) async fn with_deadline<T>(
     Ok(timeout_at(deadline, reply).await.map_err(|_| expired())??)
 }
 
-/// Converts a JSON body to protobuf. An empty body is an empty message.
-fn read(desc: &MessageDescriptor, body: &[u8]) -> Result<Bytes, GatewayError> {
-    if body.trim_ascii().is_empty() {
-        return Ok(Bytes::new());
-    }
-    let message = json::read(desc, body);
-    Ok(message.map_err(|text| GatewayError::new(Code::InvalidArgument, text))?.into())
-}
-
-/// Parses a stream of JSON requests, stopping at the first malformed one.
-fn requests(
-    body: Body,
-    method: Arc<Method>,
-    json_bytes_max: usize,
-) -> impl Stream<Item = Bytes> + Send + 'static {
-    struct State {
-        body: BodyDataStream,
-        objects: JsonSplitter,
-        method: Arc<Method>,
-    }
-    let state = State { body: body.into_data_stream(), objects: JsonSplitter::default(), method };
-    stream::unfold(state, move |mut state| async move {
-        loop {
-            let (mut objects, desc) = (state.objects, state.method.request.clone());
-            let parse = compute::run_sized(objects.buffered(), move || {
-                (objects.next_object().map(|object| json::read(&desc, &object)), objects)
-            });
-            let parsed;
-            (parsed, state.objects) = parse.await;
-            if let Some(parsed) = parsed {
-                return match parsed {
-                    Ok(message) => Some((Bytes::from(message), state)),
-                    Err(error) => {
-                        tracing::debug!(error, "failed to parse gateway stream request");
-                        None
-                    }
-                };
-            }
-            if state.objects.buffered() > json_bytes_max {
-                return None;
-            }
-            match state.body.next().await {
-                Some(Ok(chunk)) => state.objects.push(&chunk),
-                Some(Err(_)) | None => return None,
+/// Returns `pieces`, which end with the error of `failure` as soon as there is one.
+fn until_failure(
+    pieces: impl Stream<Item = Result<Piece, GatewayError>> + Send + 'static,
+    mut failure: Option<Failure>,
+) -> impl Stream<Item = Result<Piece, GatewayError>> + Send + Unpin {
+    let mut pieces = pieces.boxed();
+    stream::poll_fn(move |context| {
+        let next = pieces.poll_next_unpin(context);
+        // Polled second, because it is the RPC that reads the requests.
+        if !matches!(next, Poll::Ready(Some(_)))
+            && let Some(Poll::Ready(outcome)) = failure.as_mut().map(|it| it.poll_unpin(context))
+        {
+            failure = None;
+            if let Ok(error) = outcome {
+                pieces = stream::empty().boxed();
+                return Poll::Ready(Some(Err(error)));
             }
         }
+        next
     })
 }
 
@@ -200,13 +169,14 @@ async fn respond(
     reply: Result<tonic::Response<Streaming<Bytes>>, GatewayError>,
     desc: &MessageDescriptor,
     deadline: Instant,
+    failure: Option<Failure>,
 ) -> Response {
     let (meta, slices, _) = match reply {
         Ok(reply) => reply.into_parts(),
         Err(err) => return stream_error(&err),
     };
     let transcoder = Transcoder::new(desc.clone(), [r#"{"result":"#, "}\n"]);
-    let mut pieces = Box::pin(Reply { slices, transcoder, deadline }.pieces());
+    let mut pieces = until_failure(Reply { slices, transcoder, deadline }.pieces(), failure);
     let mut response = match pieces.next().await {
         Some(Ok(first)) => {
             let mut is_in_line = false;

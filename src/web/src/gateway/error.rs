@@ -77,6 +77,12 @@ impl From<Status> for GatewayError {
     }
 }
 
+impl From<orrery_memory::Refusal> for GatewayError {
+    fn from(refusal: orrery_memory::Refusal) -> GatewayError {
+        Status::from(orrery_requests::Error::Memory(refusal)).into()
+    }
+}
+
 fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("serialization cannot fail")
 }

@@ -1,19 +1,15 @@
 //! Converts between JSON and protobuf as Go's protojson does with etcd's options: original field
 //! names, defaults omitted, unknown fields ignored.
 //!
-//! `prost-reflect` does the conversion. Syntax errors and stream splitting are hand-written, to
+//! `prost-reflect` converts responses, and `from_json` requests. Syntax errors and stream splitting are hand-written, to
 //! behave exactly as Go's `encoding/json` does.
 
 use bytes::BytesMut;
-use prost_reflect::{
-    DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions, prost::Message,
-};
+use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde::{Deserialize, Serialize, Serializer, de::IgnoredAny};
 use serde_json::error::Category;
 
-use super::normalize::normalize;
-
-const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
+use super::from_json;
 
 /// Parses the first JSON value as a message of type `desc`, and returns its protobuf encoding.
 ///
@@ -23,18 +19,7 @@ pub fn read(desc: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
     // Syntax errors anywhere in the value take precedence over field errors.
     let mut value = serde_json::Deserializer::from_slice(json);
     IgnoredAny::deserialize(&mut value).map_err(|error| syntax_error(&error, json))?;
-    let mut value = serde_json::Deserializer::from_slice(json);
-    DynamicMessage::deserialize_with_options(desc.clone(), &mut value, &READ)
-        .or_else(|error| {
-            let mut reader = serde_json::Deserializer::from_slice(json);
-            let mut value = serde_json::Value::deserialize(&mut reader).unwrap_or_default();
-            match normalize(desc, &mut value) {
-                true => DynamicMessage::deserialize_with_options(desc.clone(), value, &READ),
-                false => Err(error),
-            }
-        })
-        .map(|message| message.encode_to_vec())
-        .map_err(|error| format!("proto: {error}"))
+    from_json::encode(desc, json).map_err(|error| format!("proto: {error}"))
 }
 
 /// Formats a syntax error as Go's JSON scanner does.
@@ -140,6 +125,7 @@ impl JsonSplitter {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message;
     use prost_reflect::DescriptorPool;
 
     use super::*;
@@ -177,6 +163,7 @@ mod tests {
             r#"{"key":"Zm9v","limit":2}"#,
             r#"{"key":"Zm9v","limit":"2.0","sort_order":0.0}"#,
             r#"{"key":"Zm9v","limit":"20e-1"}"#,
+            r#"{"limit":7,"range_end":"AA==","key":"Zm9v","rangeEnd":"","limit":2}"#,
             r#"{"limit":2.0,"key":"Zm9v","no_such_field":{"a":[1]}} and more"#,
             r#"{"key":"Zm9v","limit":2,"sort_order":"NO_SUCH_ORDER","range_end":null}"#,
         ] {
@@ -192,6 +179,19 @@ mod tests {
         }
         let grant = pb::LeaseGrantRequest { ttl: -1, id: 7 };
         assert_parses("LeaseGrantRequest", r#"{"TTL":"-1","ID":7}"#, grant);
+    }
+
+    #[test]
+    fn keeps_defaults_that_select_a_variant() {
+        use pb::{compare::TargetUnion, request_op::Request};
+        let compare =
+            pb::Compare { target_union: Some(TargetUnion::Version(0)), ..Default::default() };
+        let put = pb::RequestOp { request: Some(Request::RequestPut(Default::default())) };
+        let txn = pb::TxnRequest { compare: vec![compare], success: vec![put], failure: vec![] };
+        let json = r#"{"compare":[{"lease":null,"version":0}],"success":[{"request_put":{}}]}"#;
+        assert_parses("TxnRequest", json, txn);
+        let create = pb::WatchCreateRequest { filters: vec![0, 1], ..Default::default() };
+        assert_parses("WatchCreateRequest", r#"{"filters":["NOPUT","OTHER",1]}"#, create);
     }
 
     #[test]
@@ -219,6 +219,7 @@ mod tests {
             r#"{"limit":1.5}"#,
             r#"{"limit":"9223372036854775808"}"#,
             r#"{"serializable":"true"}"#,
+            r#"{"sort_order":2147483648}"#,
         ] {
             let error = read(&desc("RangeRequest"), json.as_bytes()).unwrap_err();
             assert!(error.starts_with("proto: "), "{json}: {error}");

@@ -3,7 +3,7 @@
 /// Path, service, method; in the order of etcd's `rpc.proto`, `v3lock.proto` and
 /// `v3election.proto`. All of them take POST.
 #[rustfmt::skip] // a table
-pub(super) const PATHS: &[(&str, &str, &str)] = &[
+pub const PATHS: &[(&str, &str, &str)] = &[
     ("/v3/kv/range",                        "etcdserverpb.KV", "Range"),
     ("/v3/kv/put",                          "etcdserverpb.KV", "Put"),
     ("/v3/kv/deleterange",                  "etcdserverpb.KV", "DeleteRange"),

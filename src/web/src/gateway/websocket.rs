@@ -18,11 +18,14 @@ use futures::{SinkExt, StreamExt, stream::SplitStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Arity, Gateway, whole_line};
-use orrery_api::compute;
+use super::{Arity, Gateway, error::GatewayError, whole_line};
+use orrery_api::{compute, http::Parsed, memory::CallMemory};
 
 /// Messages read ahead of the RPC. Further messages stay in the socket.
 const READ_AHEAD: usize = 1;
+
+/// Size of a socket's read buffer, in bytes. The library's default is 16 times as large.
+const BUFFER_BYTES: usize = 8 << 10;
 
 /// Headers of the upgrade request that are forwarded to the RPC.
 const FORWARDED: [HeaderName; 2] = [header::ORIGIN, header::REFERER];
@@ -42,6 +45,9 @@ pub(super) async fn handle(gateway: Arc<Gateway>, request: Request) -> Response 
         Ok(upgrade) => upgrade,
         Err(rejection) => return rejection.into_response(),
     };
+    if let Err(refusal) = CallMemory::of(&parts.extensions).make_lasting(BUFFER_BYTES) {
+        return GatewayError::from(refusal).response();
+    }
     let mut call = Request::new(Body::empty());
     *call.uri_mut() = parts.uri;
     *call.extensions_mut() = parts.extensions;
@@ -50,6 +56,7 @@ pub(super) async fn handle(gateway: Arc<Gateway>, request: Request) -> Response 
     // The subprotocol carries the token, because it is the only header that browsers can set.
     upgrade
         .protocols(["Bearer"])
+        .read_buffer_size(BUFFER_BYTES)
         .max_message_size(gateway.json_bytes_max)
         .on_upgrade(move |socket| relay(gateway, call, socket))
 }
@@ -83,27 +90,46 @@ fn cookie(headers: &HeaderMap) -> Option<&str> {
 
 /// Relays messages until the response ends or the client disconnects.
 async fn relay(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
-    let (mut sink, mut source) = socket.split();
+    let memory = CallMemory::of(call.extensions());
+    let share = memory.share();
+    let parsed: Parsed = call.extensions().get().cloned().unwrap_or_default();
+    parsed.note_upgrade();
+    let (mut sink, messages) = socket.split();
+    let mut source = Source { messages, memory: memory.clone(), parsed };
     let (tx, rx) = mpsc::channel(READ_AHEAD);
     *call.body_mut() = match gateway.methods.get(call.uri().path()).map(|method| method.input) {
         Some(Arity::Stream) => Body::from_stream(ReceiverStream::new(rx).map(Ok::<_, Infallible>)),
-        Some(Arity::One) => Body::from(next(&mut source).await.unwrap_or_default()),
+        Some(Arity::One) => tokio::select! {
+            first = source.next() => match first {
+                Some(first) => Body::from(first),
+                None => return,
+            },
+            () = share.stalled() => return,
+        },
         None => Body::empty(),
     };
     let send = async {
         let mut lines = gateway.handle(call).await.into_body().into_data_stream();
-        while let Some((line, _memory)) = whole_line::next(&mut lines).await {
+        while let Some((line, charge)) = whole_line::next(&mut lines, share).await {
+            let bytes = line.len();
             let text =
-                compute::run_sized(line.len(), move || String::from_utf8(line).unwrap_or_default());
+                compute::run_sized(bytes, move || String::from_utf8(line).unwrap_or_default());
+            share.enqueue(bytes);
             if sink.send(Message::Text(text.await.into())).await.is_err() {
                 return;
+            }
+            share.dequeue(bytes);
+            drop(charge);
+            // The socket keeps the buffer of the longest message that it has sent.
+            if memory.expect(bytes).is_err() {
+                break;
             }
         }
         // The client may have disconnected already.
         let _ = sink.close().await;
     };
     let receive = async {
-        while let Some(chunk) = next(&mut source).await {
+        while let Some(chunk) = source.next().await {
             // Messages that arrive after the RPC has ended are ignored.
             let _ = tx.send(chunk).await;
         }
@@ -111,19 +137,33 @@ async fn relay(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
     tokio::select! {
         () = send => {}
         () = receive => {}
+        () = share.stalled() => tracing::warn!("closed a stalled WebSocket to free memory"),
     }
 }
 
-/// Returns the next request line, or `None` once the client has disconnected.
-async fn next(source: &mut SplitStream<WebSocket>) -> Option<Bytes> {
-    loop {
-        let chunk = match source.next().await?.ok()? {
-            Message::Text(text) => Bytes::from(text),
-            Message::Binary(bytes) => bytes,
-            Message::Ping(_) | Message::Pong(_) => continue,
-            Message::Close(_) => return None,
-        };
-        return Some([chunk.as_ref(), b"\n"].concat().into());
+/// The messages of a client.
+struct Source {
+    messages: SplitStream<WebSocket>,
+    memory: CallMemory,
+    parsed: Parsed,
+}
+
+impl Source {
+    /// Returns the next request line, or `None` once the client has disconnected or the line finds
+    /// no memory.
+    async fn next(&mut self) -> Option<Bytes> {
+        loop {
+            let chunk = match self.messages.next().await?.ok()? {
+                Message::Text(text) => Bytes::from(text),
+                Message::Binary(bytes) => bytes,
+                Message::Ping(_) | Message::Pong(_) => continue,
+                Message::Close(_) => return None,
+            };
+            self.parsed.note();
+            // The socket's buffer, the queued message, and this one.
+            self.memory.wait_to_receive(3 * chunk.len()).await.ok()?;
+            return Some([chunk.as_ref(), b"\n"].concat().into());
+        }
     }
 }
 

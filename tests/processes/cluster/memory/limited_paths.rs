@@ -1,39 +1,20 @@
 //! A member in a cgroup of 256 MiB holds 200 MB, and survives each way of asking for all of it.
 
-use std::{fs, process};
+use std::fs;
 
-use etcd_client::{Client, DeleteOptions, GetOptions, SortOrder, SortTarget, Txn, TxnOp};
+use etcd_client::{DeleteOptions, GetOptions, SortOrder, SortTarget, Txn, TxnOp};
 use futures::future::join_all;
 use rand::Rng;
 use tonic::Streaming;
 
-use super::{Cgroup, start_in};
+use super::Limited;
 use orrery_proto::etcdserverpb::{
     RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
-use orrery_testkit::{machine, members::Cluster};
-
-/// Fields are dropped in order, and a cgroup must be empty.
-struct Limited {
-    cluster: Cluster,
-    dir: tempfile::TempDir,
-    _group: [Cgroup; 1],
-}
+use orrery_testkit::machine;
 
 impl Limited {
-    async fn start(name: &str) -> Option<Limited> {
-        let group = Cgroup::create(&format!("orrery-{}-{name}", process::id()));
-        let skip = |error| machine::skip(&format!("no memory cgroup: {error}"));
-        let (group, dir) = ([group.map_err(skip).ok()?], tempfile::tempdir().unwrap());
-        Some(Limited { cluster: start_in(&group, dir.path()).await, dir, _group: group })
-    }
-
-    /// Returns a client without a timeout, since one request may read the whole store.
-    async fn client(&self) -> Client {
-        Client::connect([self.cluster.endpoint(0)], None).await.unwrap()
-    }
-
     /// Writes `keys` values of `bytes` each, in revisions of 400 kB.
     async fn fill(&self, keys: usize, bytes: usize) {
         let (mut client, step) = (self.client().await, 400_000 / bytes);
@@ -132,7 +113,7 @@ async fn stalled_range_streams() {
             Err(status) => assert!(status.message().contains("does not fit"), "{status}"),
         }
     }
-    assert!((10..300).contains(&streams.len()), "{} were admitted", streams.len());
+    member.cluster.wait_log(0, "closed a stalled client connection to free memory").await;
     member.expect_alive("300 stalled range streams").await;
 }
 

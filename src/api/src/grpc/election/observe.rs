@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, pin::pin};
 
 use futures::{Stream, stream};
+use prost::Message;
 use tonic::Status;
 
 use crate::grpc::{
@@ -61,7 +62,13 @@ pub(super) fn leaders(queue: Queue) -> impl Stream<Item = Result<LeaderResponse,
             },
         };
         match observer.next_permitted(&mut access).await {
-            Ok(leader) => Ok(leader.map(|leader| (leader, (observer, Some(access))))),
+            Ok(None) => Ok(None),
+            Ok(Some(leader)) => {
+                // tonic keeps the buffer of the largest message that a stream has sent.
+                let memory = observer.queue.client().memory();
+                memory.expect(leader.encoded_len()).map_err(status::refused)?;
+                Ok(Some((leader, (observer, Some(access)))))
+            }
             Err(error) => Err(status::strip_code(error.into())),
         }
     })

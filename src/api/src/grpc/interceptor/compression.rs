@@ -17,7 +17,11 @@ use hyper::body::{Body as HttpBody, Bytes, Frame};
 use tonic::Status;
 
 use super::{RpcError, frames::PREFIX};
-use crate::{compute, grpc::http_header};
+use crate::{
+    compute,
+    grpc::{http_header, refused},
+    memory::CallMemory,
+};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
@@ -46,13 +50,21 @@ impl Encoding {
         }
     }
 
-    /// Decompresses the messages of `request`, each to at most `limit` bytes.
-    pub(super) fn decompress(self, mut request: Request, limit: usize) -> Request {
+    /// Decompresses the messages of `request`, each to at most `limit` bytes. The call is charged
+    /// `expansion` times their size, and once more for the copy that is decoded.
+    pub(super) fn decompress(
+        self,
+        mut request: Request,
+        limit: usize,
+        expansion: usize,
+    ) -> Request {
         if self == Encoding::Plain {
             return request;
         }
         request.headers_mut().remove(&ENCODING);
-        request.map(|body| Body::new(MapMessages::new(body, Transform::Decompress { limit })))
+        let memory = CallMemory::of(request.extensions());
+        let transform = Transform::Decompress { limit, expansion, memory };
+        request.map(|body| Body::new(MapMessages::new(body, transform)))
     }
 
     pub(super) fn compress(self, mut response: Response) -> Response {
@@ -65,21 +77,25 @@ impl Encoding {
     }
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum Transform {
     Compress,
-    Decompress { limit: usize },
+    Decompress { limit: usize, expansion: usize, memory: CallMemory },
 }
 
 impl Transform {
     /// Returns the transformed message with its prefix.
-    async fn apply(self, flag: u8, message: Bytes) -> Result<Bytes, RpcError> {
+    async fn apply(self, flag: u8, message: Bytes) -> Result<Bytes, Status> {
         let bytes = message.len();
+        let is_compression = matches!(self, Transform::Compress);
         let work = move || {
             let (flag, message) = match self {
                 Transform::Compress if !message.is_empty() => (COMPRESSED, gzip(&message).into()),
-                Transform::Decompress { limit } if flag == COMPRESSED => {
-                    (0, gunzip(&message, limit)?.into())
+                Transform::Decompress { limit, expansion, memory } if flag == COMPRESSED => {
+                    // Until it is charged, there is one such output per thread of the pool.
+                    let output = gunzip(&message, limit)?;
+                    memory.expect(bytes + output.len() * (expansion + 1)).map_err(refused)?;
+                    (0, output.into())
                 }
                 Transform::Compress | Transform::Decompress { .. } => (flag, message),
             };
@@ -89,10 +105,11 @@ impl Transform {
             framed.put(message);
             Ok(framed.freeze())
         };
-        match self {
-            Transform::Compress => compute::run_sized(bytes, work).await,
-            // Even a short message may expand to the limit.
-            Transform::Decompress { .. } => compute::run(work).await,
+        // Even a short compressed message may expand to the limit.
+        if is_compression {
+            compute::run_sized(bytes, work).await
+        } else {
+            compute::run(work).await
         }
     }
 }
@@ -117,7 +134,7 @@ struct MapMessages {
     buffer: BytesMut,
     transform: Transform,
     /// The message that is being transformed.
-    pending: Option<BoxFuture<'static, Result<Bytes, RpcError>>>,
+    pending: Option<BoxFuture<'static, Result<Bytes, Status>>>,
     /// Bytes of the current message that are still to be passed on unchanged.
     unchanged: usize,
     done: bool,
@@ -136,8 +153,8 @@ impl MapMessages {
     }
 
     /// Returns the next message, or `None` if not all of it has arrived.
-    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, RpcError>> {
-        if let (Transform::Compress, None, 0) = (self.transform, &self.pending, self.unchanged)
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        if let (Transform::Compress, None, 0) = (&self.transform, &self.pending, self.unchanged)
             && let Some(&[_, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
             && let length = u32::from_be_bytes(length) as usize
             && length > orrery_memory::target() / MEMORY_DIVISOR
@@ -156,7 +173,7 @@ impl MapMessages {
         {
             self.buffer.advance(PREFIX);
             let message = self.buffer.split_to(length).freeze();
-            self.pending = Some(Box::pin(self.transform.apply(flag, message)));
+            self.pending = Some(Box::pin(self.transform.clone().apply(flag, message)));
         }
         let Some(pending) = &mut self.pending else { return Poll::Ready(Ok(None)) };
         let message = ready!(pending.as_mut().poll(cx));
@@ -179,7 +196,7 @@ impl HttpBody for MapMessages {
                 Ok(None) => {}
                 Err(err) => {
                     self.done = true;
-                    return Poll::Ready(Some(Err(Box::new(Status::from(err)))));
+                    return Poll::Ready(Some(Err(Box::new(err))));
                 }
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
@@ -223,7 +240,7 @@ mod tests {
     }
 
     async fn decompress(body: Body) -> Result<Vec<u8>, Status> {
-        let request = Encoding::Gzip.decompress(Request::new(body), LIMIT);
+        let request = Encoding::Gzip.decompress(Request::new(body), LIMIT, 1);
         let bytes = to_bytes(request.into_body(), usize::MAX).await;
         bytes.map(Vec::from).map_err(crate::grpc::status::from_body)
     }

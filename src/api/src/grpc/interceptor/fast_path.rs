@@ -22,7 +22,10 @@ use tonic::{Status, metadata::MetadataMap};
 use super::{
     Interceptor, compression::Encoding, frames::PREFIX, operations, or_abort, response::Call,
 };
-use crate::grpc::{ListenerDefault, RpcResult, method, redirect::RedirectScope, status};
+use crate::{
+    grpc::{ListenerDefault, RpcResult, method, redirect::RedirectScope, status},
+    memory::CallMemory,
+};
 use orrery_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     TxnRequest, TxnResponse, kv_server::Kv,
@@ -119,16 +122,19 @@ impl FastPath {
         let kv = self.kv.clone();
         let settings = &self.interceptor.settings;
         let name = method::ALL[index].name;
+        let operations =
+            if name == "Txn" { operations::count(&message, settings) } else { Some(0) };
+        let Some(operations) = operations else { return Err(parts) };
+        let bytes = message.len() + operations * operations::OPERATION_BYTES;
         match name {
             _ if message.len() > settings.message_bytes_max() => Err(parts),
+            _ if CallMemory::of(&parts.extensions).expect(bytes).is_err() => Err(parts),
             "Range" => self.serve(index, parts, message, |req| async move { kv.range(req).await }),
             "Put" => self.serve(index, parts, message, |req| async move { kv.put(req).await }),
             "DeleteRange" => {
                 self.serve(index, parts, message, |req| async move { kv.delete_range(req).await })
             }
-            "Txn" if operations::within_limit(&message, settings) => {
-                self.serve(index, parts, message, |req| async move { kv.txn(req).await })
-            }
+            "Txn" => self.serve(index, parts, message, |req| async move { kv.txn(req).await }),
             _ => Err(parts),
         }
     }

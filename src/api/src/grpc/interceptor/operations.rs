@@ -11,12 +11,18 @@ use hyper::body::Bytes;
 use tonic::Status;
 
 use super::frames::PREFIX;
-use crate::grpc::{status, validate::Invalid};
+use crate::{
+    grpc::{refused, status, validate::Invalid},
+    memory::CallMemory,
+};
 use orrery_settings::Settings;
 
 /// The limit on comparisons and operations, including nested ones, as a multiple of `max-txn-ops`.
 /// It allows a full transaction of full transactions, far above real workloads.
 const TXN_OPS_FACTOR: usize = 128;
+
+/// Memory of a decoded operation and its empty response, in bytes.
+pub(super) const OPERATION_BYTES: usize = 300;
 
 /// Exceeds the protobuf decoder's recursion limit.
 const DEPTH_MAX: usize = 128;
@@ -29,7 +35,7 @@ const FAILURE: u64 = 3;
 /// Field number of `RequestOp.request_txn`.
 const NESTED: u64 = 4;
 
-/// Buffers the request, and returns it if it is within the limit.
+/// Buffers the request, and returns it if it is within the limit and its operations find memory.
 pub(super) async fn check_request(req: Request, settings: &Settings) -> Result<Request, Status> {
     let (parts, body) = req.into_parts();
     let bytes = body::to_bytes(body, PREFIX + settings.message_bytes_max())
@@ -38,15 +44,18 @@ pub(super) async fn check_request(req: Request, settings: &Settings) -> Result<R
     // A well-behaved client sends one message. Drop any others, which would be decoded only to be
     // discarded.
     let bytes = first_message(bytes);
-    if bytes.get(PREFIX..).is_some_and(|txn| !within_limit(txn, settings)) {
-        return Err(Invalid::TooManyOperations.into());
-    }
+    let txn = bytes.get(PREFIX..).unwrap_or_default();
+    let operations = count(txn, settings).ok_or(Invalid::TooManyOperations)?;
+    let memory = CallMemory::of(&parts.extensions);
+    memory.wait_to_receive(bytes.len() + operations * OPERATION_BYTES).await.map_err(refused)?;
     Ok(Request::from_parts(parts, Body::from(bytes)))
 }
 
-/// Returns whether an encoded transaction is within the limit.
-pub(super) fn within_limit(txn: &[u8], settings: &Settings) -> bool {
-    fits(txn, &mut settings.max_txn_ops.saturating_mul(TXN_OPS_FACTOR), DEPTH_MAX)
+/// Returns the number of operations in an encoded transaction, or `None` if it exceeds the limit.
+pub(super) fn count(txn: &[u8], settings: &Settings) -> Option<usize> {
+    let limit = settings.max_txn_ops.saturating_mul(TXN_OPS_FACTOR);
+    let mut left = limit;
+    fits(txn, &mut left, DEPTH_MAX).then_some(limit - left)
 }
 
 fn first_message(mut body: Bytes) -> Bytes {

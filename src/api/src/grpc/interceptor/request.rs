@@ -1,8 +1,7 @@
-//! Message size limit and metrics for request bodies.
+//! Message size limit, memory and metrics for request bodies.
 
 use std::{
     pin::Pin,
-    sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
@@ -12,16 +11,13 @@ use prometheus_client::metrics::counter::Counter;
 use tonic::Status;
 
 use super::{RpcError, frames::FrameScanner};
-use crate::grpc::Metrics;
-use orrery_memory::Reservation;
+use crate::{
+    grpc::{Metrics, method, refused},
+    memory::CallMemory,
+};
 
-/// A larger message needs a reservation.
-const SMALL_BYTES: usize = 64 << 10;
-
-/// Holds the reservation for a request until its handler has returned.
-pub(super) type RequestMemory = Arc<OnceLock<Reservation>>;
-
-/// A body that fails at the first oversized message, before buffering any of it.
+/// A body that fails at the first message that is oversized or finds no memory, before buffering
+/// any of it.
 ///
 /// tonic has such a limit too, but etcd clients do not recognize its status code and message.
 pub(super) struct LimitedBody {
@@ -31,11 +27,19 @@ pub(super) struct LimitedBody {
     bytes: Counter,
     messages: Counter,
     failed: bool,
-    memory: std::sync::Weak<OnceLock<Reservation>>,
+    memory: CallMemory,
+    /// See [`Method::request_expansion`](method::Method::request_expansion).
+    expansion: usize,
 }
 
 impl LimitedBody {
-    pub(super) fn new(body: Body, limit: usize, metrics: &Metrics, index: usize) -> LimitedBody {
+    pub(super) fn new(
+        body: Body,
+        limit: usize,
+        metrics: &Metrics,
+        index: usize,
+        memory: CallMemory,
+    ) -> LimitedBody {
         LimitedBody {
             body,
             frames: FrameScanner::default(),
@@ -43,13 +47,9 @@ impl LimitedBody {
             bytes: metrics.received_bytes.clone(),
             messages: metrics.method(index).messages_received.clone(),
             failed: false,
-            memory: std::sync::Weak::new(),
+            memory,
+            expansion: method::ALL[index].request_expansion(),
         }
-    }
-
-    /// Also fails at a large message for which there is no memory.
-    pub(super) fn reserving(self, memory: &RequestMemory) -> LimitedBody {
-        LimitedBody { memory: Arc::downgrade(memory), ..self }
     }
 
     fn inspect(&mut self, chunk: &Bytes) -> Result<(), Status> {
@@ -58,14 +58,7 @@ impl LimitedBody {
             if size > self.limit {
                 return Err(RpcError::MessageTooLarge { size, limit: self.limit }.into());
             }
-            if size > SMALL_BYTES
-                && let Some(slot) = self.memory.upgrade()
-            {
-                let reserved = orrery_memory::REQUESTS
-                    .reserve(size)
-                    .ok_or(orrery_requests::Error::TooManyRequests)?;
-                slot.get_or_init(|| reserved);
-            }
+            self.memory.expect(size * self.expansion).map_err(refused)?;
             self.messages.inc();
         }
         Ok(())

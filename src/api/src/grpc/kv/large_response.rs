@@ -1,7 +1,7 @@
 //! Range responses that are too large to hold in memory. Their keys are read at the client's pace.
 //!
 //! A gRPC message starts with its length, so a first pass reads all keys to measure them. Its pages
-//! are cached while the memory budget lasts, and the rest are read again. tonic encodes the
+//! are cached while memory is plentiful, and the rest are read again. tonic encodes the
 //! response without the deferred keys, and [`splice`] replaces its output with the full message.
 
 use std::{
@@ -22,8 +22,9 @@ use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Response;
 
+use super::read_memory::{ReadMemory, SCAN_BYTES};
 use crate::grpc::{RpcResult, offload, status};
-use orrery_memory::Reservation;
+use orrery_memory::{Charge, Class};
 use orrery_proto::{
     etcdserverpb::{
         RangeRequest, RangeResponse, TxnRequest, TxnResponse, range_request::SortTarget,
@@ -34,18 +35,11 @@ use orrery_proto::{
 use orrery_state_machine::View;
 use orrery_tables::mvcc::{self, Pager};
 
-/// Total bytes of first-pass pages that may be cached. Enough to read most lists only once, and
-/// small compared to a member's other memory use.
-pub(super) const CACHE_BYTES_MAX: u32 = 64 << 20;
-
 /// Beyond 1/N of the memory target, even the small ranges of a transaction are deferred.
 const TXN_DIVISOR: usize = 512;
 
 /// Memory of a connection's buffers, which a list fills if its client is slow.
-const BUFFER_BYTES: usize = 256 << 10;
-
-/// The cache budget. Process-wide, because members in one process share its memory.
-pub(super) static CACHE: Semaphore = Semaphore::const_new(CACHE_BYTES_MAX as usize);
+pub(super) const BUFFER_BYTES: usize = 256 << 10;
 
 /// Allows one sort by value at a time, because it holds many values in memory.
 static VALUE_SORT: Semaphore = Semaphore::const_new(1);
@@ -64,7 +58,7 @@ pub(super) struct PagedRead<T> {
 
 /// The keys of a range that exceeds one page.
 struct PagedKeys {
-    cached: VecDeque<(Bytes, SemaphorePermit<'static>)>,
+    cached: VecDeque<(Bytes, Charge)>,
     /// Cursor at the first uncached page.
     rest: Option<Pager>,
     count: usize,
@@ -92,7 +86,6 @@ struct Deferred {
 struct PartQueue {
     parts: VecDeque<Part>,
     views: OpenView,
-    _memory: Reservation,
 }
 
 /// Returns whether `request` sorts a range by value, and so needs a [`sort_permit`].
@@ -105,28 +98,48 @@ pub(super) async fn sort_permit(is_needed: bool) -> Option<SemaphorePermit<'stat
 }
 
 pub(super) fn read_range(
-    view: View,
+    view: &View,
     request: &RangeRequest,
+    memory: &mut ReadMemory,
 ) -> Result<PagedRead<RangeResponse>, mvcc::Error> {
-    let (response, deferred) = read(&view, request, true)?;
+    let (response, deferred) = read(view, request, true, memory)?;
+    if let Some(keys) = &deferred {
+        memory.hold(sending_bytes(keys.page_bytes))?;
+    }
     Ok(PagedRead { response, deferred: deferred.map(Some).into_iter().collect() })
 }
 
 pub(super) fn read_txn(
-    view: View,
+    view: &View,
     request: &TxnRequest,
+    memory: &mut ReadMemory,
 ) -> Result<PagedRead<TxnResponse>, mvcc::Error> {
     let mut deferred = Vec::new();
-    let mut bytes = 0;
     let response = view.keys().txn_with(request, &mut |range| {
         // In-process callers read at most two keys, and cannot receive deferred ones.
-        let may_hold = deferred.len() < 2 || bytes < orrery_memory::target() / TXN_DIVISOR;
-        let (response, keys) = read(&view, range, may_hold)?;
-        bytes += response.encoded_len();
+        let may_hold =
+            deferred.len() < 2 || memory.held_bytes() / 2 < orrery_memory::target() / TXN_DIVISOR;
+        let (response, keys) = read(view, range, may_hold, memory)?;
         deferred.push(keys);
         Ok(response)
     })?;
+    // The ranges are sent one after another.
+    if let Some(page_bytes) = deferred.iter().flatten().map(|keys| keys.page_bytes).max() {
+        memory.hold(sending_bytes(page_bytes))?;
+    }
     Ok(PagedRead { response, deferred })
+}
+
+/// Starts a Range, once there is memory to sort its keys.
+pub(super) fn pages(
+    view: &View,
+    request: &RangeRequest,
+    memory: &mut ReadMemory,
+) -> Result<Pager, mvcc::Error> {
+    memory.borrow(view.keys().sort_bytes(request)?)?;
+    let pages = view.keys().pages(request)?;
+    memory.hold(pages.sorted_bytes())?;
+    Ok(pages)
 }
 
 /// Reads a range. With `may_hold`, the response is complete if it fits on one page, as a single key
@@ -135,17 +148,20 @@ fn read(
     view: &View,
     request: &RangeRequest,
     may_hold: bool,
+    memory: &mut ReadMemory,
 ) -> Result<(RangeResponse, Option<PagedKeys>), mvcc::Error> {
-    let mut pages = view.keys().pages(request)?;
+    let mut pages = pages(view, request, memory)?;
     let mut start = pages.clone();
     let mut kvs = view.keys().next_page(&mut pages)?;
     if pages.is_done() && (may_hold || kvs.is_empty()) {
+        // The keys are held both decoded and encoded.
+        memory.hold(2 * kvs.iter().map(mvcc::size_in_memory).sum::<usize>())?;
         return Ok((RangeResponse { kvs, ..pages.summary() }, None));
     }
     let mut keys =
         PagedKeys { cached: VecDeque::new(), rest: None, count: 0, bytes: 0, page_bytes: 0 };
     loop {
-        keys.add(kvs, start);
+        keys.add(kvs, start, memory)?;
         if pages.is_done() {
             return Ok((pages.summary(), Some(keys)));
         }
@@ -154,23 +170,34 @@ fn read(
     }
 }
 
+/// Returns the memory of a list while it is sent in pages of `page_bytes`.
+fn sending_bytes(page_bytes: usize) -> usize {
+    BUFFER_BYTES + 2 * page_bytes
+}
+
 impl PagedKeys {
-    /// Measures the page that starts at `start`, and caches it if the budget allows.
-    fn add(&mut self, kvs: Vec<KeyValue>, start: Pager) {
+    /// Measures the page that starts at `start`, and caches it if memory is plentiful.
+    fn add(
+        &mut self,
+        kvs: Vec<KeyValue>,
+        start: Pager,
+        memory: &mut ReadMemory,
+    ) -> Result<(), mvcc::Error> {
         let page = RangeResponse { kvs, ..RangeResponse::default() };
         let bytes = page.encoded_len();
         self.count += page.kvs.len();
         self.bytes += bytes;
         self.page_bytes = self.page_bytes.max(bytes);
-        if self.rest.is_some() {
-            return;
+        if bytes > SCAN_BYTES {
+            memory.borrow(bytes)?;
         }
-        let permit = u32::try_from(bytes).ok().and_then(|bytes| CACHE.try_acquire_many(bytes).ok());
-        let cached = CACHE_BYTES_MAX as usize - CACHE.available_permits();
-        match permit.filter(|_| cached <= orrery_memory::target() / 16) {
-            Some(permit) => self.cached.push_back((page.encode_to_vec().into(), permit)),
-            None => self.rest = Some(start),
+        if self.rest.is_none() {
+            match memory.share().charge(Class::Cache, bytes) {
+                Ok(charge) => self.cached.push_back((page.encode_to_vec().into(), charge)),
+                Err(_) => self.rest = Some(start),
+            }
         }
+        Ok(())
     }
 
     /// Returns the next encoded page, or `None` at the end.
@@ -202,7 +229,7 @@ impl PagedRead<RangeResponse> {
         let Some(keys) = deferred.pop().flatten() else { return Ok(offload::respond(response)) };
         let deferred = Arc::new([(keys.count, keys.bytes)]);
         let parts = range_parts(&response, keys);
-        defer(response, deferred, PartQueue::new(parts.into(), views())?)
+        defer(response, deferred, PartQueue { parts: parts.into(), views: views() })
     }
 }
 
@@ -229,7 +256,7 @@ impl PagedRead<TxnResponse> {
                 }
             }
         }
-        defer(response, deferred, PartQueue::new(parts, views())?)
+        defer(response, deferred, PartQueue { parts, views: views() })
     }
 }
 
@@ -321,24 +348,7 @@ pub(crate) fn splice(response: axum::response::Response) -> axum::response::Resp
     })
 }
 
-/// Reserves `held` bytes, and what a connection holds of pages of `page` bytes.
-pub(super) fn reserve(held: usize, page: usize) -> Result<Reservation, mvcc::Error> {
-    orrery_memory::RESPONSES.reserve(BUFFER_BYTES + held + 2 * page).ok_or(mvcc::Error::TOO_LARGE)
-}
-
 impl PartQueue {
-    fn new(parts: VecDeque<Part>, views: OpenView) -> Result<PartQueue, orrery_requests::Error> {
-        let mut held = 0;
-        let mut page = 0;
-        for part in &parts {
-            match part {
-                Part::Bytes(bytes) => held += bytes.len(),
-                Part::Keys(keys) => page = keys.page_bytes.max(page),
-            }
-        }
-        Ok(PartQueue { parts, views, _memory: reserve(held, page)? })
-    }
-
     async fn next(mut self) -> Result<Option<(Frame<Bytes>, PartQueue)>, axum::Error> {
         while let Some(part) = self.parts.front_mut() {
             let next = match part {

@@ -10,9 +10,14 @@ use futures::{
 use prost::Message;
 use tonic::Status;
 
-use super::large_response::{OpenView, reserve};
-use crate::grpc::offload;
-use orrery_memory::Reservation;
+use super::{
+    large_response::{self, BUFFER_BYTES, OpenView},
+    read_memory::ReadMemory,
+};
+use crate::{
+    grpc::{offload, refused},
+    memory::CallMemory,
+};
 use orrery_proto::{
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
     mvccpb::KeyValue,
@@ -27,24 +32,30 @@ pub(super) struct Chunks {
     pages: Pager,
     /// The unsent keys of the current page.
     keys: Peekable<vec::IntoIter<KeyValue>>,
-    /// The size of the largest page so far, and the memory reserved for it.
-    memory: Option<(usize, Reservation)>,
+    memory: CallMemory,
+    /// The memory that the current page needs until it is sent.
+    needed_bytes: usize,
 }
 
 impl Chunks {
-    pub(super) fn begin(view: View, request: &RangeRequest) -> Result<Chunks, mvcc::Error> {
-        let pages = view.keys().pages(request)?;
-        Chunks { pages, keys: Vec::new().into_iter().peekable(), memory: None }.load_page(&view)
+    pub(super) fn begin(
+        view: &View,
+        request: &RangeRequest,
+        memory: &mut ReadMemory,
+    ) -> Result<Chunks, mvcc::Error> {
+        let pages = large_response::pages(view, request, memory)?;
+        let keys = Vec::new().into_iter().peekable();
+        let chunks = Chunks { pages, keys, memory: memory.call().clone(), needed_bytes: 0 };
+        let chunks = chunks.load_page(view)?;
+        memory.hold(chunks.needed_bytes)?;
+        Ok(chunks)
     }
 
     fn load_page(mut self, view: &View) -> Result<Chunks, mvcc::Error> {
         let page = view.keys().next_page(&mut self.pages)?;
-        let bytes = page.iter().map(mvcc::size_in_memory).sum();
-        if !self.pages.is_done() && self.memory.as_ref().is_none_or(|(size, _)| bytes > *size) {
-            self.memory = None;
-            // tonic's encoder keeps a buffer of one more page.
-            self.memory = Some((bytes, reserve(bytes, bytes)?));
-        }
+        let bytes: usize = page.iter().map(mvcc::size_in_memory).sum();
+        // The page, its encoding, and that of the previous one.
+        self.needed_bytes = if self.pages.is_done() { 2 * bytes } else { 3 * bytes + BUFFER_BYTES };
         self.keys = page.into_iter().peekable();
         Ok(self)
     }
@@ -67,6 +78,9 @@ impl Chunks {
             if chunks.keys.peek().is_none() && !chunks.pages.is_done() {
                 let view = views().await?;
                 chunks = offload::next_page(move || chunks.load_page(&view)).await?;
+                if chunks.needed_bytes > chunks.memory.reserved() {
+                    chunks.memory.reserve(chunks.needed_bytes).await.map_err(refused)?;
+                }
             }
             let kvs = take_chunk(&mut chunks.keys, chunk_bytes);
             let is_last = chunks.keys.peek().is_none() && chunks.pages.is_done();

@@ -10,17 +10,18 @@ use super::{
     Kv, RangeStream,
     large_response::{self, OpenView, PagedRead},
     range_stream::Chunks,
+    read_memory::{Read, ReadKind},
     read_only,
 };
 use crate::grpc::{
     RpcResult,
     consistency::{ReadMetadata, ReadRequirement},
-    credentials, offload, validate,
+    credentials, validate,
 };
+use crate::memory::CallMemory;
 use orrery_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use orrery_requests::{Error, Freshness, PresentedCredentials, ReadView, observe, spans};
-use orrery_state_machine::View;
-use orrery_tables::{migration::Side, mvcc};
+use orrery_tables::migration::Side;
 use orrery_telemetry::METRICS;
 use orrery_types::RequestKind;
 
@@ -33,6 +34,7 @@ impl Kv {
     ) -> RpcResult<RangeResponse> {
         let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
         let creds = credentials::extract(&request);
+        let memory = CallMemory::of(request.extensions());
         let range = request.into_inner();
         if !required.is_local() {
             self.readiness.require_full_service()?;
@@ -43,7 +45,7 @@ impl Kv {
             return Box::pin(self.source_range(&creds, range)).await;
         }
         let span = spans::for_range("range", &range);
-        let read = pin!(self.read(&creds, range, &required, large_response::read_range));
+        let read = pin!(self.read(&creds, &memory, range, &required, large_response::read_range));
         let (mut read, meta) = read.instrument(span).await?;
         self.header.fill_read(&mut read.response.header);
         let mut response = read.into_response(|| self.views())?;
@@ -57,13 +59,14 @@ impl Kv {
     ) -> RpcResult<RangeStream> {
         let required = self.policy.for_read(&request, request.get_ref().serializable).await?;
         let creds = credentials::extract(&request);
+        let memory = CallMemory::of(request.extensions());
         let range = request.into_inner();
         validate::range_stream(&range)?;
         if self.router.side(&range)? == Side::Source {
             return Box::pin(self.source_range_stream(&creds, range)).await;
         }
         let span = spans::for_range("range_streaming", &range);
-        let read = self.read(&creds, range, &required, Chunks::begin).instrument(span);
+        let read = self.read(&creds, &memory, range, &required, Chunks::begin).instrument(span);
         let (chunks, meta) = read.await?;
         let mut header = chunks.header();
         self.header.fill_read(&mut header);
@@ -81,12 +84,14 @@ impl Kv {
     ) -> RpcResult<TxnResponse> {
         let required = self.policy.for_read(&request, serializable).await?;
         let creds = credentials::extract(&request);
+        let memory = CallMemory::of(request.extensions());
         let txn = request.into_inner();
         if self.router.side(&txn)? == Side::Source {
             return Box::pin(self.source_txn(&creds, txn)).await;
         }
         let span = spans::for_read_only_txn(&txn);
-        let (mut read, meta) = self.observe_txn(&creds, txn, &required).instrument(span).await?;
+        let (mut read, meta) =
+            self.observe_txn(&creds, &memory, txn, &required).instrument(span).await?;
         self.header.fill_read(&mut read.response.header);
         let mut response = read.into_response(|| self.views())?;
         self.policy.set_headers(&required, meta, response.metadata_mut());
@@ -109,35 +114,37 @@ impl Kv {
     async fn read<T: Send + 'static>(
         &self,
         creds: &PresentedCredentials,
+        memory: &CallMemory,
         range: RangeRequest,
         required: &ReadRequirement,
-        read: fn(View, &RangeRequest) -> Result<T, mvcc::Error>,
+        read: Read<RangeRequest, T>,
     ) -> Result<(T, ReadMetadata), Status> {
-        let read = pin!(self.read_fresh(creds, range, required, read));
+        let read = pin!(self.read_fresh(creds, memory, range, required, read));
         observe(read, record_read(RequestKind::Range, required)).await
     }
 
     async fn read_fresh<T: Send + 'static>(
         &self,
         creds: &PresentedCredentials,
+        memory: &CallMemory,
         range: RangeRequest,
         required: &ReadRequirement,
-        read: fn(View, &RangeRequest) -> Result<T, mvcc::Error>,
+        read: Read<RangeRequest, T>,
     ) -> Result<(T, ReadMetadata), Status> {
         let ReadView { view, staleness } = self.view(required).await?;
         let meta = ReadMetadata { revision: view.keys().revision(), staleness };
         // Check again: catching up may have revealed a prefix migration.
         self.router.check_local(&range)?;
         self.calls.admission.check(creds, &view, |authz| authz.range(&range)).await?;
-        let permit = large_response::sort_permit(large_response::sorts_by_value(&range)).await;
+        let kind = if range.range_end.is_empty() {
+            ReadKind::SingleKeys
+        } else if large_response::sorts_by_value(&range) {
+            ReadKind::SortByValue
+        } else {
+            ReadKind::Scan
+        };
         let start = Instant::now();
-        let read = pin!(async move {
-            if range.range_end.is_empty() {
-                return self.point_reads.run(move || read(view, &range)).await;
-            }
-            let _guard = view.keys().snapshot().cancel_on_drop();
-            offload::holding(permit, move || read(view, &range)).await
-        });
+        let read = pin!(self.run_read(memory, kind, (view, range), read));
         let read = observe(read, |read| {
             METRICS.keys.ranges.inc();
             METRICS.operations.observe_range(read.is_some_and(Result::is_ok), start.elapsed());
@@ -148,10 +155,11 @@ impl Kv {
     async fn observe_txn(
         &self,
         creds: &PresentedCredentials,
+        memory: &CallMemory,
         txn: TxnRequest,
         required: &ReadRequirement,
     ) -> Result<(PagedRead<TxnResponse>, ReadMetadata), Status> {
-        let read = pin!(self.read_txn_fresh(creds, txn, required));
+        let read = pin!(self.read_txn_fresh(creds, memory, txn, required));
         let read = observe(read, record_read(RequestKind::ReadonlyTxn, required)).await;
         let ranges = read.as_ref().map_or(0, |(read, _)| read.response.responses.len() as u64);
         METRICS.keys.ranges.inc_by(ranges);
@@ -161,6 +169,7 @@ impl Kv {
     async fn read_txn_fresh(
         &self,
         creds: &PresentedCredentials,
+        memory: &CallMemory,
         txn: TxnRequest,
         required: &ReadRequirement,
     ) -> Result<(PagedRead<TxnResponse>, ReadMetadata), Status> {
@@ -168,14 +177,14 @@ impl Kv {
         let meta = ReadMetadata { revision: view.keys().revision(), staleness };
         self.router.check_local(&txn)?;
         self.calls.admission.check(creds, &view, |authz| authz.txn(&txn)).await?;
-        let sorts_by_value = read_only::ranges(&txn).any(large_response::sorts_by_value);
-        let permit = large_response::sort_permit(sorts_by_value).await;
-        let read = if read_only::is_short(&txn) {
-            self.point_reads.run(move || large_response::read_txn(view, &txn)).await
+        let kind = if read_only::is_short(&txn) {
+            ReadKind::SingleKeys
+        } else if read_only::ranges(&txn).any(large_response::sorts_by_value) {
+            ReadKind::SortByValue
         } else {
-            let _guard = view.keys().snapshot().cancel_on_drop();
-            offload::holding(permit, move || large_response::read_txn(view, &txn)).await
+            ReadKind::Scan
         };
+        let read = self.run_read(memory, kind, (view, txn), large_response::read_txn).await;
         read.map(|read| (read, meta))
     }
 }

@@ -7,9 +7,15 @@ use futures::{FutureExt, TryStreamExt, future::ready};
 use prost::Message;
 
 use super::{
-    large_response::{self, CACHE, CACHE_BYTES_MAX, OpenView},
+    large_response::{self, OpenView},
     range_stream::Chunks,
+    read_memory::{ReadKind, ReadMemory},
 };
+use crate::memory::{
+    CallMemory,
+    tests::{exhaust, share},
+};
+use orrery_memory::{Class, Share};
 use orrery_proto::etcdserverpb::{
     RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, range_request::SortTarget,
     request_op::Request,
@@ -57,6 +63,10 @@ fn views(storage: &Storage) -> OpenView {
     Arc::new(move || ready(Ok(view(&storage))).boxed())
 }
 
+fn memory(share: &Share) -> ReadMemory {
+    ReadMemory::new(CallMemory::unopened(share), ReadKind::Scan)
+}
+
 fn all() -> RangeRequest {
     RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
@@ -78,25 +88,27 @@ async fn wire_body<T: Message>(resp: tonic::Response<T>) -> Bytes {
 
 #[tokio::test]
 async fn deferred_response_is_byte_identical() {
-    async fn check(keys: usize, request: RangeRequest, is_inline: bool) {
+    let share = share();
+    let check = async |keys: usize, request: RangeRequest, is_inline: bool| {
         let storage = storage(keys);
         let header =
             Some(ResponseHeader { revision: 2, member_id: u64::MAX, ..Default::default() });
         let mut full = view(&storage).keys().range(&request).unwrap();
         full.header = header;
-        let mut read = large_response::read_range(view(&storage), &request).unwrap();
+        let mut read =
+            large_response::read_range(&view(&storage), &request, &mut memory(&share)).unwrap();
         read.response.header = header;
         let resp = read.into_response(|| views(&storage)).unwrap();
         let inline = resp.get_ref().kvs.len();
         assert_eq!(inline == full.kvs.len(), is_inline, "{keys} keys for {request:?}");
         assert_eq!(inline + large_response::deferred_keys(&resp, 0), full.kvs.len());
         assert!(wire_body(resp).await == framed(&full), "{keys} keys for {request:?}");
-    }
+    };
     check(0, all(), true).await;
     check(10, all(), true).await;
-    for has_budget in [true, false] {
-        let taken = if has_budget { 0 } else { CACHE_BYTES_MAX - 600_000 };
-        let _taken = CACHE.acquire_many(taken).await.unwrap();
+    // The second leaves room in the cache for two pages.
+    for taken in [0, share.account().size() / 6 - 600_000] {
+        let _taken = share.charge(Class::Cache, taken).unwrap();
         check(100, all(), false).await;
         check(100, RangeRequest { limit: 90, ..all() }, false).await;
         check(100, RangeRequest { sort_order: 2, ..all() }, false).await;
@@ -116,7 +128,7 @@ async fn splices_txn_ranges_in_order() {
     let operations = ranges.map(|range| RequestOp { request: Some(Request::RequestRange(range)) });
     let request = TxnRequest { success: operations.into(), ..Default::default() };
     let full = view(&storage).keys().txn(&request).unwrap();
-    let read = large_response::read_txn(view(&storage), &request).unwrap();
+    let read = large_response::read_txn(&view(&storage), &request, &mut memory(&share())).unwrap();
     let resp = read.into_response(|| views(&storage)).unwrap();
     let deferred = [0, 1, 2, 3, 4].map(|range| large_response::deferred_keys(&resp, range));
     assert_eq!(deferred, [0, 100, 0, 70, 0]);
@@ -128,7 +140,7 @@ async fn stream_chunks_keys_and_ends_with_header() {
     async fn check(keys: usize, request: RangeRequest, chunk_bytes: usize) {
         let storage = storage(keys);
         let full = view(&storage).keys().range(&request).unwrap();
-        let chunks = Chunks::begin(view(&storage), &request).unwrap();
+        let chunks = Chunks::begin(&view(&storage), &request, &mut memory(&share())).unwrap();
         let header = chunks.header();
         let messages = chunks.into_stream(header, views(&storage), chunk_bytes);
         let messages: Vec<_> = messages.try_collect().await.unwrap();
@@ -163,7 +175,7 @@ async fn stream_chunks_keys_and_ends_with_header() {
 async fn stream_reads_one_revision_until_compacted() {
     let storage = storage(100);
     let full = view(&storage).keys().range(&all()).unwrap();
-    let chunks = Chunks::begin(view(&storage), &all()).unwrap();
+    let chunks = Chunks::begin(&view(&storage), &all(), &mut memory(&share())).unwrap();
     let mut messages = chunks.into_stream(None, views(&storage), 20_000);
     let mut kvs = messages.try_next().await.unwrap().unwrap().range_response.unwrap().kvs;
 
@@ -185,6 +197,21 @@ async fn stream_reads_one_revision_until_compacted() {
     assert_eq!(error.message(), "etcdserver: mvcc: required revision has been compacted");
 }
 
+#[test]
+fn read_fails_instead_of_holding_what_is_not_charged() {
+    let (storage, share) = (storage(10), share());
+    let read = |key: &'static str| {
+        let mut memory = ReadMemory::new(CallMemory::unopened(&share), ReadKind::SingleKeys);
+        let get = RangeRequest { key: key.into(), ..Default::default() };
+        large_response::read_range(&view(&storage), &get, &mut memory)?;
+        Ok(share.account().usage().used_bytes)
+    };
+    assert!(read("key0006").unwrap() > 30_000);
+    let _others = exhaust(&share);
+    assert_eq!(read("key0006"), Err(mvcc::Error::TOO_LARGE));
+    read("key0000").expect("the call's own charge covers a small value");
+}
+
 /// An RPC is dropped on deadline or disconnect while a blocking thread may still be reading.
 #[test]
 fn cancelled_read_stops() {
@@ -194,7 +221,8 @@ fn cancelled_read_stops() {
     for request in [all(), by_value, count_only] {
         let view = view(&storage);
         drop(view.keys().snapshot().cancel_on_drop());
-        let read = large_response::read_range(view, &request).map(|read| read.response.count);
+        let read = large_response::read_range(&view, &request, &mut memory(&share()))
+            .map(|read| read.response.count);
         assert_eq!(
             read,
             Err(mvcc::Error::Storage(orrery_storage::Error::Cancelled)),

@@ -15,6 +15,7 @@ use orrery_types::KeyRange;
 pub(super) struct Admitted {
     pub(super) range: KeyRange,
     pub(super) _audited: Option<AuditedWatch>,
+    pub(super) _charge: orrery_memory::Charge,
 }
 
 #[derive(Default)]
@@ -111,7 +112,9 @@ mod tests {
     use super::*;
 
     fn admit(watchers: &mut Watchers, key: &'static str) {
-        watchers.pending = Some(Admitted { range: KeyRange::One(key.into()), _audited: None });
+        let _charge = crate::memory::tests::share().empty(orrery_memory::Class::Lasting);
+        let range = KeyRange::One(key.into());
+        watchers.pending = Some(Admitted { range, _audited: None, _charge });
     }
 
     /// Returns the response if it is sent.

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, path::Path};
 
 use axum::routing::any;
+use futures::FutureExt;
 use rustls_pki_types::{PrivateKeyDer, ServerName};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -18,6 +19,7 @@ use tonic::{
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use super::*;
+use crate::grpc::CertificateName;
 
 /// A server with HTTP routes and one gRPC service, on an ephemeral port.
 struct TestServer {
