@@ -152,7 +152,10 @@ async fn restore_test() {
     member.cluster.set_flags(&[&to, &key, "--backup-trial-interval=3s"]);
     member.cluster.restart(&[0]).await.unwrap();
     member.fill(25_000, 4000).await;
-    // The first may have begun before the last write.
-    member.cluster.wait_log_again(0, "backup restore test passed", 2).await;
+    // The first may have begun before the last write. Each takes a minute on a slow machine, and so
+    // needs a deadline of its own.
+    for _ in 0..2 {
+        member.cluster.wait_log_again(0, "backup restore test passed", 1).await;
+    }
     member.expect_alive("restore test").await;
 }
