@@ -9,9 +9,8 @@ use tracing::{info, warn};
 
 use self::samples::Samples;
 use crate::Node;
-use orrery_proto::{capacity::CompactionRetention, etcdserverpb::CompactionRequest};
-use orrery_requests::{Error, Freshness, leadership::leader_ticker};
-use orrery_state_machine::Rejection;
+use orrery_proto::capacity::CompactionRetention;
+use orrery_requests::{Freshness, leadership::leader_ticker};
 use orrery_storage::off_thread;
 use orrery_tables::membership::history;
 
@@ -117,7 +116,7 @@ async fn run_periodic(node: Node, compact_period: Duration, file: PathBuf) {
         }
         let start = Instant::now();
         info!(revision, ?compact_period, "starting auto periodic compaction");
-        match compact(&node, revision).await {
+        match node.router.compact_local(revision).await {
             Ok(()) => {
                 samples.mark_compacted(revision);
                 let took = start.elapsed();
@@ -147,7 +146,7 @@ async fn run_revision(node: Node, count: u64) {
         }
         let start = Instant::now();
         info!(revision, revision_compaction_retention = count, "starting auto revision compaction");
-        match compact(&node, revision).await {
+        match node.router.compact_local(revision).await {
             Ok(()) => {
                 last_rev = revision;
                 info!(
@@ -170,13 +169,4 @@ async fn run_revision(node: Node, count: u64) {
 
 fn current_rev(node: &Node) -> i64 {
     node.watch.head().get()
-}
-
-/// Compacts at `revision`. An already compacted revision counts as success.
-async fn compact(node: &Node, revision: i64) -> Result<(), Error> {
-    let request = CompactionRequest { revision, physical: false };
-    match node.router.compact_local(request).await {
-        Ok(_) | Err(Error::Rejected(Rejection::Compacted(_))) => Ok(()),
-        Err(error) => Err(error),
-    }
 }

@@ -8,12 +8,12 @@ use orrery_concurrency::watch;
 use orrery_migration::MigrationRouter;
 use orrery_proto::{connect::Stage, etcdserverpb::CompactionRequest};
 use orrery_requests::{
-    Caller, Error, Freshness, Leases, Operation, Proposer, ReadView, TimeToLive, observe,
+    Error, Freshness, Leases, Operation, Proposer, ReadView, TimeToLive, observe,
 };
 use orrery_state_machine::{Rejection, View};
 use orrery_tables::migration::{self, Connections, KeyedRequest, Side};
 use orrery_telemetry::METRICS;
-use orrery_types::{LeaseId, Revision};
+use orrery_types::LeaseId;
 
 /// Routes admitted requests by the locally applied stage of migration. Cheap to clone.
 #[derive(Clone)]
@@ -52,14 +52,11 @@ impl RequestRouter {
     }
 
     /// Compacts the local history, and never that of a migration's source.
-    pub(crate) async fn compact_local(
-        &self,
-        request: CompactionRequest,
-    ) -> Result<Revision, Error> {
+    pub(crate) async fn compact_local(&self, revision: i64) -> Result<(), Error> {
         if let Some(migration) = self.active_migration() {
-            migration.wait_compactable(&request).await;
+            migration.wait_compactable(&CompactionRequest { revision, physical: false }).await;
         }
-        self.proposer.propose(&Caller::default(), request).await
+        self.proposer.compact(revision).await
     }
 
     /// Checks that there is data to serve.

@@ -18,12 +18,12 @@ use super::{
 };
 use orrery_proto::{
     command::command::Operation,
-    etcdserverpb::{CompactionRequest, PutRequest, RangeRequest, RangeResponse},
+    etcdserverpb::{PutRequest, RangeRequest, RangeResponse},
     mvccpb::KeyValue,
 };
-use orrery_requests::{Caller, Error, Freshness};
+use orrery_requests::Freshness;
 use orrery_source_client::Link;
-use orrery_state_machine::{COMPACTION_KEY, Rejection};
+use orrery_state_machine::COMPACTION_KEY;
 use orrery_storage::off_thread;
 use orrery_tables::{migration::prefix::bounds, mvcc};
 
@@ -83,11 +83,7 @@ impl PrefixSync<'_> {
             if let Some(higher) = link.compact_rev_above(compact).await? {
                 compact = higher;
                 if let Some(revision) = prev_head.replace(self.task.head()) {
-                    let compaction = CompactionRequest { revision, physical: false };
-                    match self.task.deps.proposer.propose(&Caller::default(), compaction).await {
-                        Ok(_) | Err(Error::Rejected(Rejection::Compacted(_))) => {}
-                        Err(error) => return Err(error.into()),
-                    }
+                    self.task.deps.proposer.compact(revision).await?;
                 }
             }
             self.task.clear_error();

@@ -33,6 +33,7 @@ use orrery_concurrency::watch;
 use orrery_proto::{
     Format,
     command::{Command, command},
+    etcdserverpb::CompactionRequest,
 };
 use orrery_settings::Settings;
 use orrery_state_machine::{ApplyResult, Rejection, Reply, command_info};
@@ -129,6 +130,18 @@ impl Proposer {
         let command = Command { by_member: true, origin, operation, ..Default::default() };
         let applied = self.apply(command, None).await?;
         Ok((applied.reply.map_err(Error::Rejected)?, applied.revision))
+    }
+
+    /// Compacts at `revision` on the member's own behalf. An already compacted one is no error.
+    ///
+    /// # Errors
+    /// Same as [`Proposer::command`].
+    pub async fn compact(&self, revision: i64) -> Result<(), Error> {
+        let request = CompactionRequest { revision, physical: false };
+        match self.command(command::Operation::Compact(request)).await {
+            Ok(_) | Err(Error::Rejected(Rejection::Compacted(_))) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the number of pending proposals.

@@ -1,10 +1,14 @@
 //! Tests of the NOSPACE alarm, raised by the storage quota or by a full disk.
 
-use std::{fs::File, io::Write, path::Path};
+use std::{fs::File, io::Write, path::Path, time::Duration};
 
 use etcd_client::{
-    AlarmAction, AlarmType, Client, CompactionOptions, Compare, CompareOp, Error, Txn, TxnOp,
+    AlarmAction, AlarmType, Client, CompactionOptions, Compare, CompareOp, ConnectOptions, Error,
+    GetOptions, Txn, TxnOp,
 };
+use futures::future::join_all;
+use rand::Rng;
+use tokio::time::sleep;
 
 use super::members::{Cluster, Setup};
 use orrery_testkit::{
@@ -152,6 +156,57 @@ async fn serves_during_defragmentation() {
     for line in ["starting defragment", "finished defragmenting directory", "finished defragment"] {
         cluster.wait_log(0, &format!("\"msg\":\"{line}\"")).await;
     }
+}
+
+#[tokio::test]
+async fn writes_that_wait_for_a_quorum_count_towards_quota() {
+    let mut setup = Setup::new(3).with_stable_leader();
+    setup.flags.push("--quota-backend-bytes=2000000".to_owned());
+    let cluster = setup.start().await;
+    let leader = cluster.leader().await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let client = cluster.client(leader).await;
+    let put = async |key: u8| {
+        // Spread over several samples of the store's size.
+        sleep(Duration::from_millis(15) * key.into()).await;
+        let mut value = vec![0; 200_000];
+        rand::rng().fill_bytes(&mut value);
+        client.kv_client().put([key], value, None).await.is_ok()
+    };
+    let resume = async {
+        until("all puts to arrive", async || {
+            let started = http::metric(cluster.client_address(leader), "grpc_server_started_total");
+            let started = started.await;
+            expect(started >= 50.0, started)
+        })
+        .await;
+        cluster.resume(&followers);
+    };
+    cluster.pause(&followers);
+    let (outcomes, ()) = tokio::join!(join_all((0..50).map(put)), resume);
+    let written = outcomes.into_iter().filter(|is_written| *is_written).count();
+    assert!((5..=10).contains(&written), "{written} times 200 kB fit into 2 MB");
+}
+
+#[tokio::test]
+async fn automatic_compaction_needs_no_user() {
+    let mut setup = Setup::new(1);
+    setup.flags.extend(["--auto-compaction-retention=1s", "--bcrypt-cost=4"].map(String::from));
+    let cluster = setup.start().await;
+    let mut client = cluster.client(0).await;
+    client.user_add("root", "root", None).await.unwrap();
+    client.user_grant_role("root", "root").await.unwrap();
+    client.auth_enable().await.unwrap();
+    let root = Some(ConnectOptions::new().with_user("root", "root"));
+    let mut client = Client::connect([cluster.endpoint(0)], root).await.unwrap();
+    let first = client.put("key", "1", None).await.unwrap().header().unwrap().revision();
+    client.put("key", "2", None).await.unwrap();
+    until("the compaction", async || {
+        let read = client.get("key", Some(GetOptions::new().with_revision(first))).await;
+        let outcome = format!("{read:?}");
+        expect(outcome.contains("has been compacted"), outcome)
+    })
+    .await;
 }
 
 #[tokio::test]
