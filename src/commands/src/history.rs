@@ -6,31 +6,25 @@ pub(crate) mod diff;
 pub(crate) mod reader;
 pub(crate) mod scope;
 pub(crate) mod undo;
-
-use std::collections::BTreeMap;
+mod versions;
 
 use bytes::Bytes;
 use clap::Args;
 use serde_json::json;
-use tonic::Code;
 
 use diff::{indent, lines};
 use orrery_backup::{ReplayRange, RestoreTarget};
 use orrery_cli::{
     Output,
-    client::rpc_failure,
     failure::{Failure, failed},
     print,
     report::Report,
 };
-use orrery_proto::{
-    audit::AuditRecord,
-    care::{HistoryRequest, KeyVersion},
-    mark::format_time,
-};
+use orrery_proto::{audit::AuditRecord, care::KeyVersion, mark::format_time};
 use orrery_restore::point_in_time::{PointInTime, parse_point};
 use orrery_state_machine::ApplyResult;
 use reader::{Cluster, RestoredState, Sources, State, StateResolver};
+use versions::{VersionReader, Versions};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -51,19 +45,19 @@ pub(crate) struct Arguments {
     sources: Sources,
 }
 
-/// Versions of a key, by revision.
-type Versions = BTreeMap<i64, KeyVersion>;
-
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
         let cluster = self.sources.connect().await?;
         let key = Bytes::from(self.key.clone());
-        let (mut versions, compact_rev) = fetch_versions(&cluster, &key).await?;
+        let mut reader = VersionReader::new(&cluster, key.clone());
+        let (mut versions, compact_rev) = reader.all().await?;
         let (mut text, mut older) = (String::new(), None);
         if let Some(start) = self.start_state(&cluster, compact_rev).await? {
             let current = start.get(&key).await?;
             let first = current.as_ref().map_or(start.revision() + 1, |kv| kv.mod_revision);
-            older = versions.range(..first).next_back().and_then(|(_, older)| older.kv.clone());
+            if let Some((revision, version)) = versions.range(..first).next_back() {
+                older = reader.complete(*revision, version.clone()).await?.kv;
+            }
             versions = versions.split_off(&first);
             if let Some(kv) = current {
                 versions.entry(first).or_insert(KeyVersion { kv: Some(kv), ..Default::default() });
@@ -92,11 +86,12 @@ impl Arguments {
         let (key, mut report) = (orrery_values::key(&key), Report::new(self.output.format));
         print(&report.fields(text, &json!({ "key": key, "compactRevision": compact_rev })));
         print(&report.list("versions"));
-        let mut older = older.as_ref();
-        for (revision, version) in &versions {
+        for (revision, version) in versions {
+            let version = reader.complete(revision, version).await?;
             let kv = version.kv.as_ref().filter(|kv| kv.version > 0);
-            let lines =
-                lines(&kv.map(|kv| orrery_values::version_diff(older, kv)).unwrap_or_default());
+            let lines = lines(
+                &kv.map(|kv| orrery_values::version_diff(older.as_ref(), kv)).unwrap_or_default(),
+            );
             let json = || {
                 json!({
                     "revision": revision,
@@ -108,7 +103,7 @@ impl Arguments {
                 })
             };
             print(&report.item(format!("{version}\n{}", indent(&lines)), json));
-            older = kv;
+            older = kv.cloned();
         }
         Ok(String::new())
     }
@@ -131,27 +126,6 @@ impl Arguments {
             }
             state => state.map(Some),
         }
-    }
-}
-
-/// Returns the key's versions in the cluster, and the compact revision.
-async fn fetch_versions(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure> {
-    let mut versions = Versions::new();
-    loop {
-        let before = versions.first_key_value().map_or(0, |(revision, _)| *revision);
-        let page = cluster.admin().history(HistoryRequest { key: key.clone(), before }).await;
-        let page = page.map_err(|status| match status.code() {
-            Code::Unimplemented => {
-                failed("--endpoints must point to an Orrery release that supports key history")
-            }
-            _ => rpc_failure(status),
-        })?;
-        let page = page.into_inner();
-        if page.versions.is_empty() {
-            return Ok((versions, page.compact_revision));
-        }
-        let revision = |version: &KeyVersion| version.kv.as_ref().map_or(1, |kv| kv.mod_revision);
-        versions.extend(page.versions.into_iter().map(|version| (revision(&version), version)));
     }
 }
 

@@ -124,11 +124,7 @@ impl<'a> Reader<'a> {
                 let bytes_max = if self.limit > 1 { PAGE_BYTES_MAX } else { usize::MAX };
                 let page = match cluster.kv().max_decoding_message_size(bytes_max).range(req).await
                 {
-                    Err(status)
-                        if self.limit > 1
-                            && status.code() == Code::OutOfRange
-                            && EtcdError::of(&status) == Some(EtcdError::TooLarge) =>
-                    {
+                    Err(status) if self.limit > 1 && is_too_large(&status) => {
                         self.limit = (self.limit / 8).max(1);
                         return Ok(());
                     }
@@ -146,5 +142,13 @@ impl<'a> Reader<'a> {
         };
         self.ranges.pop_front_if(|_| !has_more);
         Ok(())
+    }
+}
+
+/// Returns whether a page is too large for this command, or for the member's memory.
+fn is_too_large(status: &tonic::Status) -> bool {
+    match status.code() {
+        Code::OutOfRange => EtcdError::of(status) == Some(EtcdError::TooLarge),
+        code => code == Code::ResourceExhausted && status.message().contains("select fewer keys"),
     }
 }
