@@ -43,6 +43,6 @@ fn run(mut args: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let first = args.first().and_then(|first| first.to_str());
     match first.filter(|first| first.starts_with(char::is_alphabetic)).map(str::to_owned) {
         Some(command) => orrery_commands::run(&command, args),
-        None => Ok(orrery_server::run(args)),
+        None => Ok(orrery_server::run(args, orrery_allocator::release_free_pages)),
     }
 }

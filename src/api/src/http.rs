@@ -16,6 +16,7 @@ mod request_body;
 mod response_body;
 mod serve;
 mod socket;
+mod stream_tables;
 mod unparsed;
 
 pub use self::{

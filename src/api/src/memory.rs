@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use http::Extensions;
 
-use orrery_memory::{ACCOUNT, Charge, Class, Refusal, Share, limits::STREAM_BYTES};
+use orrery_memory::{ACCOUNT, Charge, Class, OpenCall, Refusal, Share, limits::STREAM_BYTES};
 
-/// The charge for any call, in bytes: its future, its HTTP/2 stream, and its small messages.
-const CALL_BYTES: usize = 8 << 10;
+/// The charge for any call, in bytes: its futures, its buffers, and its small messages.
+const CALL_BYTES: usize = 12 << 10;
 
 /// The size of a request, and of a response, that [`CALL_BYTES`] includes.
-const INCLUDED_BYTES: usize = 2 << 10;
+pub(crate) const INCLUDED_BYTES: usize = 2 << 10;
 
 /// Whether a call may use the reserve of the account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct CallMemory(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    share: Share,
+    call: OpenCall,
     priority: Priority,
     state: Mutex<State>,
 }
@@ -43,6 +43,8 @@ struct State {
     /// The part of `input` that does not depend on the request's body.
     fixed_bytes: usize,
     is_lasting: bool,
+    /// Whether the response is sent in pages.
+    is_long: bool,
     /// The greater of `reserved_bytes` and `unsent_bytes`. Created on first use.
     output: Option<Charge>,
     reserved_bytes: usize,
@@ -78,20 +80,22 @@ impl CallMemory {
     }
 
     fn with_input(input: Charge, share: &Share, priority: Priority) -> CallMemory {
+        let call = share.open_call(input.bytes() > 0);
         let state = State {
             fixed_bytes: input.bytes(),
             input,
             is_lasting: false,
+            is_long: false,
             output: None,
             reserved_bytes: 0,
             unsent_bytes: 0,
         };
-        CallMemory(Arc::new(Inner { share: share.clone(), priority, state: Mutex::new(state) }))
+        CallMemory(Arc::new(Inner { call, priority, state: Mutex::new(state) }))
     }
 
     /// Returns the share of the call's connection.
     pub fn share(&self) -> &Share {
-        &self.0.share
+        self.0.call.share()
     }
 
     /// Charges `bytes` that the call holds for a short time.
@@ -180,12 +184,22 @@ impl CallMemory {
         self.state().reserved_bytes
     }
 
+    /// Marks the response as one that holds its memory for as long as its client reads it.
+    pub(crate) fn make_long(&self) {
+        self.state().is_long = true;
+    }
+
     /// Sets the memory for the response to `bytes`, until the response has been produced.
     ///
     /// # Errors
     /// Fails, and changes nothing, if the account does not admit the growth.
     pub fn try_reserve(&self, bytes: usize) -> Result<(), Refusal> {
         let mut state = self.state();
+        if state.is_long {
+            self.share()
+                .account()
+                .check_long_response(bytes.saturating_sub(state.reserved_bytes))?;
+        }
         let total = bytes.max(state.unsent_bytes);
         if let Some(output) = self.output(&mut state, total) {
             output.resize(total.saturating_sub(INCLUDED_BYTES))?;
@@ -310,6 +324,21 @@ pub(crate) mod tests {
         assert_eq!(used_mib(), 2);
         drop(frame);
         assert_eq!(share.account().usage().used_bytes, 0);
+    }
+
+    #[test]
+    fn long_responses_leave_room_for_short_ones() {
+        let account = share().account();
+        let call = |is_long, bytes| {
+            let call = CallMemory::unopened(&Share::new(account));
+            if is_long {
+                call.make_long();
+            }
+            call.try_reserve(bytes).map(|()| call)
+        };
+        let lists = Vec::from_iter(std::iter::from_fn(|| call(true, MIB).ok()));
+        assert_eq!(lists.len(), 72);
+        call(false, 4 * MIB).unwrap();
     }
 
     #[test]

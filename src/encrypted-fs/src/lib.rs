@@ -1,7 +1,7 @@
 //! A RocksDB file system that encrypts table files and manifests.
 //!
-//! RocksDB's C API has no encryption, so the file system is in C++, and this is the server's only
-//! crate with unsafe code. Each file is plain, or starts with a header that names its key. A store
+//! RocksDB's C API has no encryption, so the file system is in C++, and this crate has unsafe code.
+//! Each file is plain, or starts with a header that names its key. A store
 //! may mix both, and several keys, so it can be converted file by file while it is open.
 
 mod ffi;

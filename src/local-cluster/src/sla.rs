@@ -184,7 +184,8 @@ fn build_report(args: &Arguments) -> anyhow::Result<Summary> {
 fn load_history(file: &Path) -> anyhow::Result<History> {
     let context = || file.display().to_string();
     let input = fs::File::open(file).with_context(context)?;
-    History::from_lines(std::io::BufReader::new(input)).with_context(context)
+    let memory_bytes = orrery_memory::read_limit().unwrap_or(u64::MAX);
+    History::from_lines(std::io::BufReader::new(input), memory_bytes).with_context(context)
 }
 
 fn write(report: &Path, extension: &str, text: &str) -> anyhow::Result<()> {

@@ -6,11 +6,13 @@
 //! | The connection's calls hold | Admitted while the account holds at most |
 //! | --- | --- |
 //! | up to 64 KiB | 15/16: 90 MiB |
-//! | up to 1/48: 2 MiB | 7/8: 84 MiB |
-//! | up to 1/2, or more in one charge | 3/4: 72 MiB |
+//! | up to 1/20: 4.8 MiB | 7/8: 84 MiB |
+//! | up to 1/2, or more in one charge; any long response | 3/4: 72 MiB |
 //!
 //! What stays until a client releases it can fill only half of the account, so waiting helps a
 //! call. The last sixteenth is the reserve, which does not depend on the other charges.
+//!
+//! What the process holds beyond its charges and half of its limit counts as a charge too.
 
 use std::{
     sync::{
@@ -21,6 +23,8 @@ use std::{
 };
 
 use tokio::{sync::Notify, time::Instant};
+
+use crate::resident::{Measure, Uncharged};
 
 /// What a light connection holds at most, of each class.
 pub(crate) const LIGHT_BYTES: usize = 64 << 10;
@@ -41,10 +45,13 @@ pub enum Class {
     LastingReserve,
     /// Copies that save work, and are made only while memory is plentiful.
     Cache,
+    /// Tables that a connection has grown for its calls, and keeps until it closes. They exist
+    /// before they are charged, so they are always admitted, and limited by closing connections.
+    Retained,
 }
 
 /// The number of [`Class`]es.
-pub(crate) const CLASSES: usize = 5;
+pub(crate) const CLASSES: usize = 6;
 
 /// Why a request was turned away. It has had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,6 +84,8 @@ pub enum Refusal {
 pub struct Usage {
     pub size_bytes: usize,
     pub used_bytes: usize,
+    /// The part of `used_bytes` that is measured instead of charged.
+    pub excess_bytes: usize,
     /// Calls, streams and watchers that were turned away.
     pub refusals: u64,
 }
@@ -88,16 +97,24 @@ pub struct Account {
     /// Bytes by [`Class`].
     pub(crate) charged: [AtomicUsize; CLASSES],
     pub(crate) events: AtomicUsize,
+    uncharged: Option<Uncharged>,
     refusals: AtomicU64,
     last_shortage: Mutex<Option<Instant>>,
     /// Notified whenever a charge fails because of what other connections hold.
     pub(crate) shortage: Notify,
+    /// See [`Account::retention_is_high`].
+    retention: Notify,
 }
 
 impl Account {
     /// Returns an empty account of `size` bytes.
     pub fn new(size: usize) -> Account {
         Account { size: size.into(), ..Account::default() }
+    }
+
+    /// Like [`Account::new`], for 3/8 of the limit of a process whose memory `measure` returns.
+    pub(crate) fn measuring(size: usize, measure: Measure) -> Account {
+        Account { uncharged: Some(Uncharged::new(measure)), ..Account::new(size) }
     }
 
     /// Returns the size in bytes.
@@ -113,7 +130,14 @@ impl Account {
     /// Returns the current state.
     pub fn usage(&self) -> Usage {
         let refusals = self.refusals.load(Relaxed);
-        Usage { size_bytes: self.size(), used_bytes: self.used(), refusals }
+        let charged = self.charged_bytes();
+        let excess_bytes = self.excess_bytes(charged);
+        Usage {
+            size_bytes: self.size(),
+            used_bytes: charged + excess_bytes,
+            excess_bytes,
+            refusals,
+        }
     }
 
     /// Counts a refusal that is sent to a client.
@@ -121,9 +145,9 @@ impl Account {
         self.refusals.fetch_add(1, Relaxed);
     }
 
-    /// Returns whether the account would be at most a quarter full with `bytes` more.
+    /// Returns whether the charges would take at most a quarter of the account with `bytes` more.
     pub fn has_plenty_for(&self, bytes: usize) -> bool {
-        self.used().saturating_add(bytes) <= self.size() / 4
+        self.charged_bytes().saturating_add(bytes) <= self.size() / 4
     }
 
     /// Returns whether a charge has failed within `period` because the account was full.
@@ -138,13 +162,39 @@ impl Account {
 
     /// Returns whether heavy connections are turned away.
     pub(crate) fn is_crowded(&self) -> bool {
-        self.used() > self.size() / 4 * 3
+        !self.fits(0, self.size() / 4 * 3)
+    }
+
+    /// Checks that a response which takes as long as its client likes may get `bytes` more.
+    ///
+    /// # Errors
+    /// Fails if that would leave too little for short calls.
+    pub fn check_long_response(&self, bytes: usize) -> Result<(), Refusal> {
+        if self.fits(bytes, self.size() / 4 * 3) {
+            return Ok(());
+        }
+        self.note_shortage();
+        Err(Refusal::Busy)
     }
 
     /// Records that a client waits, or is turned away, because the account is full.
     pub fn note_shortage(&self) {
         *self.last_shortage.lock().expect("lock is not poisoned") = Some(Instant::now());
         self.shortage.notify_waiters();
+        if self.retained_bytes() > self.size() / 8 {
+            self.retention.notify_waiters();
+        }
+    }
+
+    /// Returns the bytes of [`Class::Retained`].
+    pub fn retained_bytes(&self) -> usize {
+        self.charged[Class::Retained as usize].load(Relaxed)
+    }
+
+    /// Resolves when [`Class::Retained`] has over an eighth of the account during a shortage, or
+    /// grows beyond a quarter.
+    pub async fn retention_is_high(&self) {
+        self.retention.notified().await;
     }
 
     /// Decides whether a charge of `class` may grow by `added` to `total` bytes, while its
@@ -166,8 +216,8 @@ impl Account {
         let within = |is_within| if is_within { Ok(()) } else { Err(Refusal::Busy) };
         let ceiling = match class {
             Class::Call if held <= LIGHT_BYTES => size / 16 * 15,
-            Class::Call if held <= size / 48 => size / 8 * 7,
-            Class::Call if held <= size / 2 || held - total <= size / 48 => size / 4 * 3,
+            Class::Call if held <= size / 20 => size / 8 * 7,
+            Class::Call if held <= size / 2 || held - total <= size / 20 => size / 4 * 3,
             Class::Call => return Err(Refusal::Busy),
             Class::Lasting if held > size / 4 => {
                 let what = "streams and watchers on this connection";
@@ -186,15 +236,41 @@ impl Account {
             Class::Reserve | Class::LastingReserve => {
                 return within(held <= LIGHT_BYTES && of_class <= size / 32);
             }
+            Class::Retained => {
+                if of_class > size / 4 {
+                    self.retention.notify_waiters();
+                }
+                return Ok(());
+            }
             Class::Cache => {
                 let max = CACHE_BYTES_MAX.min(size / 6).min(crate::target() / 16);
-                return within(of_class <= max && self.used() + added <= size / 2);
+                return within(of_class <= max && self.fits(added, size / 2));
             }
         };
-        within(self.used() + added <= ceiling).inspect_err(|_| self.note_shortage())
+        within(self.fits(added, ceiling)).inspect_err(|_| self.note_shortage())
     }
 
-    fn used(&self) -> usize {
+    /// Returns whether the account would hold at most `ceiling` bytes with `added` more.
+    fn fits(&self, added: usize, ceiling: usize) -> bool {
+        let charged = self.charged_bytes();
+        let room = ceiling.checked_sub(charged.saturating_add(added));
+        // A member with few charges is spared the measurement.
+        room.is_some_and(|room| room >= self.excess_max() || room >= self.excess_bytes(charged))
+    }
+
+    /// Returns what the process holds beyond the `charged` bytes and half of its limit.
+    fn excess_bytes(&self, charged: usize) -> usize {
+        let excess = |uncharged: &Uncharged| uncharged.excess_bytes(charged, self.size() / 3 * 4);
+        self.uncharged.as_ref().map_or(0, excess).min(self.excess_max())
+    }
+
+    /// Returns the most that counts without a charge. It leaves an eighth of the account to heavy
+    /// connections, because the allocator may hold free memory that they would reuse.
+    fn excess_max(&self) -> usize {
+        self.size() / 8 * 5
+    }
+
+    fn charged_bytes(&self) -> usize {
         self.charged.iter().chain([&self.events]).map(|bytes| bytes.load(Relaxed)).sum()
     }
 }

@@ -5,6 +5,7 @@ mod account;
 mod events;
 mod limit;
 pub mod limits;
+mod resident;
 mod share;
 
 use std::{
@@ -17,10 +18,12 @@ use std::{
 
 pub use account::{Account, Class, Refusal, Usage};
 pub use events::{EventMemory, Pressure, pressure};
-pub use share::{Charge, PROGRESS_BYTES_MIN, STALL_TIME, Share};
+pub use resident::release_free_pages_when_short;
+pub use share::{Calls, Charge, OpenCall, PROGRESS_BYTES_MIN, STALL_TIME, Share};
 
 /// The account of all clients. Members in one process share it, as they share the memory.
-pub static ACCOUNT: LazyLock<Account> = LazyLock::new(|| Account::new(limits::account_bytes()));
+pub static ACCOUNT: LazyLock<Account> =
+    LazyLock::new(|| Account::measuring(limits::account_bytes(), resident::anonymous_bytes));
 
 static LIMIT: LazyLock<AtomicUsize> = LazyLock::new(|| AtomicUsize::new(to_usize(read_limit())));
 static FIXED_BUDGET: AtomicUsize = AtomicUsize::new(usize::MAX);

@@ -29,7 +29,7 @@ pub fn calls_per_connection() -> usize {
 
 /// Returns the number of events of one revision that one reader may hold.
 pub fn revision_events() -> usize {
-    memory() / (4 << 10)
+    memory() / 2560
 }
 
 /// Returns the number of leases. The leader holds about 250 bytes of each.
@@ -47,12 +47,21 @@ pub fn access_bytes() -> usize {
     memory() / 32
 }
 
+/// A longer key counts towards [`long_key_bytes`].
+pub const SHORT_KEY_BYTES: usize = 4 << 10;
+
+/// Returns the size of the store's index of keys beyond which long keys are refused. RocksDB holds
+/// the index of a file in memory, and it has each revision of such a key in full.
+pub fn long_key_bytes() -> usize {
+    memory() / 32
+}
+
 /// Returns the bytes that are reserved for a response of unknown size. Up to 2 GiB of memory, that
 /// is enough to list all leases, users or roles. More would only keep such calls from running together.
 pub fn listing_bytes() -> usize {
     (memory() / 64).min(32 << 20)
 }
 
-fn memory() -> usize {
+pub(crate) fn memory() -> usize {
     LIMIT.load(Relaxed)
 }

@@ -39,6 +39,8 @@ struct Inner {
     account: &'static Account,
     /// Bytes by [`Class`].
     held: [AtomicUsize; CLASSES],
+    /// Open calls that were not admitted, and those that were.
+    calls: [AtomicUsize; 2],
     /// Total bytes that have begun, and that have ceased, to wait for the client.
     queued: AtomicUsize,
     dequeued: AtomicUsize,
@@ -56,12 +58,28 @@ pub struct Charge {
     bytes: usize,
 }
 
+/// A call that counts as open until it is dropped.
+#[derive(Debug)]
+pub struct OpenCall {
+    share: Share,
+    is_admitted: bool,
+}
+
+/// The open calls of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Calls {
+    pub admitted: usize,
+    /// Includes those whose refusal is being sent.
+    pub all: usize,
+}
+
 impl Share {
     /// Returns the share of a new connection.
     pub fn new(account: &'static Account) -> Share {
         Share(Arc::new(Inner {
             account,
             held: Default::default(),
+            calls: Default::default(),
             queued: AtomicUsize::new(0),
             dequeued: AtomicUsize::new(0),
             written: AtomicUsize::new(0),
@@ -110,6 +128,18 @@ impl Share {
             }
         };
         timeout(WAIT_MAX, poll).await.unwrap_or(Err(Refusal::Busy))
+    }
+
+    /// Counts a call until the result is dropped.
+    pub fn open_call(&self, is_admitted: bool) -> OpenCall {
+        self.0.calls[usize::from(is_admitted)].fetch_add(1, Relaxed);
+        OpenCall { share: self.clone(), is_admitted }
+    }
+
+    /// Returns the numbers of open calls.
+    pub fn calls(&self) -> Calls {
+        let [refused, admitted] = self.0.calls.each_ref().map(|calls| calls.load(Relaxed));
+        Calls { admitted, all: admitted + refused }
     }
 
     /// Records that `bytes` stay in memory until the client reads or completes them.
@@ -184,6 +214,19 @@ impl Charge {
             counters[self.class as usize].fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
         }
         self.bytes = bytes;
+    }
+}
+
+impl OpenCall {
+    /// Returns the share of the call's connection.
+    pub fn share(&self) -> &Share {
+        &self.share
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        self.share.0.calls[usize::from(self.is_admitted)].fetch_sub(1, Relaxed);
     }
 }
 

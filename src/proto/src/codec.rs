@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use tonic::{
     Status,
-    codec::{self, DecodeBuf, EncodeBuf},
+    codec::{self, BufferSettings, DecodeBuf, EncodeBuf},
 };
 use tonic_prost::ProstDecoder;
 
@@ -14,6 +14,12 @@ use tonic_prost::ProstDecoder;
 /// a call per varint byte, about 24 for a response header alone. Above this size the extra copy
 /// costs more.
 const SCRATCH_BYTES_MAX: usize = 2 << 10;
+
+/// Returns the settings of a call's buffers. With tonic's initial size of 8 KiB, they would be most
+/// of its memory. They grow for larger messages, and up to 32 KiB of messages are sent together.
+fn buffers() -> BufferSettings {
+    BufferSettings::new(512, 32 << 10)
+}
 
 /// Encodes messages of type `T` and decodes messages of type `U`.
 #[derive(Debug)]
@@ -43,7 +49,7 @@ impl<T: Message + 'static, U: Message + Default + 'static> codec::Codec for Code
     }
 
     fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::default()
+        ProstDecoder::new(buffers())
     }
 }
 
@@ -54,6 +60,10 @@ impl<T: Message> codec::Encoder for Encoder<T> {
     fn encode(&mut self, message: T, dst: &mut EncodeBuf<'_>) -> Result<(), Status> {
         message.encode_to(dst, &mut self.scratch);
         Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
     }
 }
 
@@ -105,6 +115,10 @@ impl codec::Encoder for RawCodec {
         dst.put(message);
         Ok(())
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
 }
 
 impl codec::Decoder for RawCodec {
@@ -113,6 +127,10 @@ impl codec::Decoder for RawCodec {
 
     fn decode(&mut self, src: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(src.copy_to_bytes(src.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
     }
 }
 
@@ -141,5 +159,9 @@ impl codec::Encoder for UntypedCodec {
     fn encode(&mut self, message: Box<dyn Encode>, dst: &mut EncodeBuf<'_>) -> Result<(), Status> {
         message.encode_to(dst, &mut Vec::new());
         Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
     }
 }

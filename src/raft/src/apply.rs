@@ -191,19 +191,33 @@ impl Applier {
     }
 
     fn apply(&mut self, entries: Vec<orrery_state_machine::Entry>) -> io::Result<()> {
-        let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(()) };
-        if self.gaps == GapPolicy::Reject {
+        if self.gaps == GapPolicy::Reject && !entries.is_empty() {
             check_contiguous(self.machine.position().applied, &entries)?;
         }
         fail::fail_point!("apply-stalled", simulates_stall(&entries), |_| Ok(()));
+        let mut entries = entries.into_iter();
+        while entries.len() > 0 {
+            self.apply_part(&mut entries)?;
+        }
+        Ok(())
+    }
+
+    /// Applies and publishes as many of `rest` as the state machine takes at once.
+    fn apply_part(
+        &mut self,
+        rest: &mut std::vec::IntoIter<orrery_state_machine::Entry>,
+    ) -> io::Result<()> {
+        let entries = rest.as_slice();
         let spans = self.tracer.apply(entries.iter().map(|entry| entry.id));
         let kinds = entries.iter().map(|entry| (entry.id, entry_type(entry)));
-        let kinds: Vec<(LogId, EntryType)> = kinds.collect();
+        let mut kinds: Vec<(LogId, EntryType)> = kinds.collect();
         let times: Vec<EntryTime> = entries.iter().map(entry_time).collect();
         let start = Instant::now();
         let is_idle = entries.iter().all(is_closed_timestamp);
-        let timer = ApplyTimer::begin(&entries);
-        let mut applied = self.machine.apply(entries).map_err(io::Error::other)?;
+        let timer = ApplyTimer::begin(entries);
+        let mut applied = self.machine.apply_part(rest).map_err(io::Error::other)?;
+        kinds.truncate(kinds.len() - rest.len());
+        let last = kinds[kinds.len() - 1].0;
         debug_assert_eq!(self.machine.position().applied, Some(last), "invariant 2");
         timer.end(&applied, self.settings.warning_apply_duration);
         self.warn_if_slow(start.elapsed(), &kinds);

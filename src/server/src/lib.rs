@@ -17,11 +17,12 @@ use crate::config::{Action, Config, USAGE};
 const USAGE_EXIT: u8 = 2;
 
 /// Runs a member until it stops. Invalid flags are reported as etcd reports them.
-pub fn run(args: Vec<OsString>) -> ExitCode {
+/// `release_free_pages` belongs to the allocator that the binary has chosen.
+pub fn run(args: Vec<OsString>, release_free_pages: fn()) -> ExitCode {
     orrery_fs::permissions::restrict_umask();
     match Config::from_args(args) {
         Ok(Action::Print(text)) => orrery_cli::succeed(&text),
-        Ok(Action::Serve(config, warnings)) => serve::run(*config, &warnings),
+        Ok(Action::Serve(config, warnings)) => serve::run(*config, &warnings, release_free_pages),
         Err(error) => report_config_error(&error),
     }
 }

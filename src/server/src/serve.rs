@@ -55,12 +55,16 @@ use orrery_tls::{CLIENT_PROTOCOLS, ClientTls, ServerTls};
 const PEER_PROTOCOLS: &[&[u8]] = &[];
 
 /// Runs the server. An error is logged as the last line and gives exit status 1.
-pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
+pub(crate) fn run(config: Config, warnings: &[Warning], release_free_pages: fn()) -> ExitCode {
     let watchdog = Watchdog::start().context("failed to install signal handlers");
     let traces = trace_exporter(&config);
     let exporter = traces.as_ref().ok().and_then(Option::as_ref);
     let outcome = match orrery_telemetry::start(&config.log, exporter) {
-        Ok(()) => traces.and_then(|traces| start(config, warnings, traces, &watchdog?)),
+        Ok(()) => traces.and_then(|traces| {
+            orrery_memory::release_free_pages_when_short(release_free_pages)
+                .context("cannot start a thread")?;
+            start(config, warnings, traces, &watchdog?)
+        }),
         Err(error) => Err(error.into()),
     };
     outcome.inspect(|_| flush_all()).unwrap_or_else(|error| {

@@ -7,6 +7,7 @@
 mod calls;
 mod dial;
 mod link;
+mod metered_body;
 mod snapshot;
 
 use std::{sync::Arc, time::Duration};
@@ -17,6 +18,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 pub use calls::{ResponseStream, SourceWatch, UnaryRpc, WATCH, watch_all};
 pub use link::{Link, MIGRATION_USER};
+pub use metered_body::Admit;
 
 use orrery_proto::{EtcdError, connect};
 

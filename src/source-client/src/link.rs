@@ -16,16 +16,18 @@ use prost::Message;
 use tokio::{sync::Mutex, time::timeout};
 use tonic::{
     Code, Request, Status, Streaming,
-    client::Grpc,
+    body::Body,
+    client::{Grpc, GrpcService},
     metadata::AsciiMetadataValue,
     transport::{Channel, Endpoint, Uri},
 };
-use tower::service_fn;
+use tower::{ServiceExt, service_fn};
 
 use super::{
     Error,
     calls::{UnaryRpc, minimal_read},
     dial::{ConnectError, Dialer},
+    metered_body::{Admit, MeteredBody},
 };
 use orrery_net::{Address, PeerUrl};
 use orrery_proto::{Codec, EtcdError, connect, etcdserverpb::AuthenticateRequest};
@@ -209,9 +211,19 @@ impl Link {
         request: Q,
         limit: Duration,
     ) -> Result<Q::Response, Error> {
+        self.call_admitted(request, limit, None).await
+    }
+
+    /// Like [`Link::call_timeout`], but fails as soon as `admit` refuses the response.
+    pub async fn call_admitted<Q: UnaryRpc>(
+        &self,
+        request: Q,
+        limit: Duration,
+        admit: Option<Admit>,
+    ) -> Result<Q::Response, Error> {
         let call = async {
             let token = self.token().await;
-            let first = self.send(request.clone(), token.clone()).await;
+            let first = self.send(request.clone(), token.clone(), admit.clone()).await;
             let needs_login = |err: &Error| err.rejection().is_some_and(EtcdError::needs_login);
             // Without a token, etcd authenticates by certificate. The fallback user may lose its
             // permissions.
@@ -223,7 +235,7 @@ impl Link {
                     if needs_login(err)
                         || is_denied(err) && (token.is_none() || login.name == MIGRATION_USER) =>
                 {
-                    self.send(request, self.log_in(login, token).await?).await
+                    self.send(request, self.log_in(login, token).await?, admit).await
                 }
                 (Err(error), None) if error.is(EtcdError::UserEmpty) => {
                     let reason = "source requires authentication; set --source-user";
@@ -246,7 +258,7 @@ impl Link {
         A: Message + Default + 'static,
     {
         let (req, path) = (request(requests, self.token().await), PathAndQuery::from_static(path));
-        let resp = self.ready().await?.streaming(req, path, Codec::default()).await;
+        let resp = self.ready(None).await?.streaming(req, path, Codec::default()).await;
         resp.map(tonic::Response::into_inner).map_err(|status| self.on_error(&status))
     }
 
@@ -281,14 +293,27 @@ impl Link {
         error
     }
 
-    async fn send<Q: UnaryRpc>(&self, message: Q, token: Token) -> Result<Q::Response, Error> {
+    async fn send<Q: UnaryRpc>(
+        &self,
+        message: Q,
+        token: Token,
+        admit: Option<Admit>,
+    ) -> Result<Q::Response, Error> {
         let (request, path) = (request(message, token), PathAndQuery::from_static(Q::PATH));
-        let resp = self.ready().await?.unary(request, path, Codec::default()).await;
+        let resp = self.ready(admit).await?.unary(request, path, Codec::default()).await;
         resp.map(tonic::Response::into_inner).map_err(|status| self.on_error(&status))
     }
 
-    async fn ready(&self) -> Result<Grpc<Channel>, Error> {
-        let mut client = Grpc::new(self.0.channel.clone()).max_decoding_message_size(usize::MAX);
+    async fn ready(
+        &self,
+        admit: Option<Admit>,
+    ) -> Result<Grpc<impl GrpcService<Body, ResponseBody = MeteredBody, Future: Send> + use<>>, Error>
+    {
+        let meter = move |response: http::Response<Body>| {
+            response.map(|body| MeteredBody::new(body, admit))
+        };
+        let mut client = Grpc::new(self.0.channel.clone().map_response(meter))
+            .max_decoding_message_size(usize::MAX);
         client.ready().await.map_err(|error| Error::Unsent(error.to_string()))?;
         Ok(client)
     }
@@ -301,9 +326,9 @@ impl Link {
     async fn log_in(&self, login: &AuthenticateRequest, rejected: Token) -> Result<Token, Error> {
         let mut token = self.0.token.lock().await;
         if *token == rejected {
-            let resp = match (self.send(login.clone(), None).await, &self.0.login.fallback) {
+            let resp = match (self.send(login.clone(), None, None).await, &self.0.login.fallback) {
                 (Err(error), Some(other)) if error.is(EtcdError::AuthFailed) => {
-                    self.send(other.clone(), None).await
+                    self.send(other.clone(), None, None).await
                 }
                 (resp, _) => resp,
             };

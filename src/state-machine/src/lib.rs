@@ -63,6 +63,9 @@ pub use orrery_storage::Position;
 pub use permission::{Authorizer, AuthzError};
 pub use view::View;
 
+/// A batch ends after this many changed keys. Many leases can expire at once.
+const BATCH_EVENTS_MAX: usize = 16 << 10;
+
 /// A decoded Raft log entry.
 #[derive(Clone, Debug)]
 pub struct Entry {
@@ -247,6 +250,20 @@ impl StateMachine {
         Ok(self.apply_up_to(entries, i64::MAX)?.0)
     }
 
+    /// Applies the first of `entries`, and those after it until they have changed many keys. The
+    /// results hold those keys, so a caller that drops them needs no memory for all `entries`.
+    ///
+    /// # Errors
+    /// Same as [`StateMachine::apply`].
+    pub fn apply_part(
+        &mut self,
+        entries: &mut std::vec::IntoIter<Entry>,
+    ) -> Result<Vec<ApplyResult>, orrery_storage::Error> {
+        let mut applied = Vec::with_capacity(entries.len());
+        self.apply_batch(entries, i64::MAX, &mut applied)?;
+        Ok(applied)
+    }
+
     /// Like [`StateMachine::apply`], but if an entry would advance the revision beyond `limit`,
     /// returns its position. Only the entries with a result are then applied.
     pub fn apply_up_to(
@@ -267,8 +284,8 @@ impl StateMachine {
         Ok((applied, None))
     }
 
-    /// Applies entries up to the next bulk deletion, which slows each later lookup in its batch.
-    /// Returns false, and writes nothing, if one exceeds `limit`.
+    /// Applies entries up to the next bulk deletion, which slows each later lookup in its batch,
+    /// or up to [`BATCH_EVENTS_MAX`]. Returns false, and writes nothing, if one exceeds `limit`.
     fn apply_batch(
         &mut self,
         entries: &mut std::vec::IntoIter<Entry>,
@@ -285,7 +302,8 @@ impl StateMachine {
         let mut accounting = self.accounting.clone();
         let mut auditing = self.auditing;
         let mut last = entries.as_slice()[0].id;
-        while !batch.has_bulk_deletion() {
+        let mut events = 0;
+        while !batch.has_bulk_deletion() && events < BATCH_EVENTS_MAX {
             let Some(entry) = entries.next() else { break };
             last = entry.id;
             let meter = accounting.meter();
@@ -321,7 +339,9 @@ impl StateMachine {
             if let Ok(effects) = &effects {
                 accounting.track(&batch, head, effects)?;
             }
-            applied.push(ApplyResult::new(effects, head.revision, meter));
+            let result = ApplyResult::new(effects, head.revision, meter);
+            events += result.events.len();
+            applied.push(result);
         }
         accounting.store(&mut batch, head);
         auditing.store(&mut batch, &self.auditing);

@@ -457,3 +457,20 @@ fn persists_position_with_every_entry() {
     assert_eq!((reopened.position(), reopened.revision()), (&position, revision(2)));
     assert!(machine.machine.apply(Vec::new()).unwrap().is_empty());
 }
+
+#[test]
+fn part_ends_after_many_changed_keys() {
+    let entry = |index: u64| {
+        let put = |key| PutRequest { key: format!("{key}").into(), ..PutRequest::default() };
+        let put = |key| RequestOp { request: Some(Request::RequestPut(put(key))) };
+        let txn = TxnRequest { success: (0..1024).map(put).collect(), ..TxnRequest::default() };
+        let command = Command { operation: Some(Operation::Txn(txn)), ..Command::default() };
+        Entry { id: LogId { term: 1, node: 1, index }, payload: Payload::Command(command) }
+    };
+    let mut machine = Machine::new().machine;
+    let mut entries = Vec::from_iter((1..=20).map(entry)).into_iter();
+    for (results, applied) in [(16, 16), (4, 20)] {
+        assert_eq!(machine.apply_part(&mut entries).unwrap().len(), results);
+        assert_eq!(machine.position().applied.unwrap().index, applied);
+    }
+}

@@ -44,6 +44,7 @@ use super::{
     off_thread, tables,
     version_cache::Change,
 };
+use orrery_memory::limits;
 
 /// Limit on the keys and values that are queued behind the write in progress.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
@@ -144,6 +145,13 @@ impl Generation {
     /// # Errors
     /// Fails if this or an earlier batch could not be written.
     pub(super) fn enqueue(&self, layers: Vec<Arc<Layer>>) -> Result<(), Error> {
+        // The whole backlog becomes one write batch, and each deletion was admitted on its own.
+        if layer::has_deletion(&layers) {
+            let queued = deletion_bytes(&self.backlog.queue().layers);
+            if queued > 0 && queued + deletion_bytes(&layers) > limits::deletion_bytes() / 2 {
+                self.write_backlog()?;
+            }
+        }
         let can_defer = {
             let mut queue = self.backlog.queue();
             debug_assert!(
@@ -203,6 +211,15 @@ impl Generation {
         queue.had_deletion &= !queue.layers.is_empty();
         Ok(())
     }
+}
+
+/// Returns the memory that writing the bulk deletions among `layers` takes.
+fn deletion_bytes(layers: &[Arc<Layer>]) -> usize {
+    let bytes = |layer: &Arc<Layer>| match &**layer {
+        Layer::Deletion(deletion) => deletion.keys().deletion_bytes(),
+        Layer::Rows(_) => 0,
+    };
+    layers.iter().map(bytes).sum()
 }
 
 impl Storage {

@@ -25,6 +25,15 @@ impl KeyList {
         if lease.is_some() { 256 + 7 * key.len() } else { 160 + 5 * key.len() }
     }
 
+    /// Returns about the sum of [`KeyList::bytes_for`] over all keys.
+    pub(super) fn deletion_bytes(&self) -> usize {
+        let Some(key_bytes) = self.bytes.len().checked_div(self.len()) else { return 0 };
+        let average = &self.bytes[..key_bytes];
+        let lease = self.leases.first().map(|(lease, _)| *lease);
+        (self.len() - self.leases.len()) * KeyList::bytes_for(average, None)
+            + self.leases.len() * KeyList::bytes_for(average, lease)
+    }
+
     /// Appends a key, which must be greater than the previous one.
     pub fn push(&mut self, key: &[u8], lease: Option<LeaseId>) {
         debug_assert!(self.is_empty() || self.key(self.len() - 1) < key);

@@ -117,6 +117,14 @@ impl DbStats<'_> {
         self.families.all(self.db).filter_map(get).sum()
     }
 
+    /// Returns the uncompressed size of the index blocks of the default column family.
+    pub(super) fn key_index_bytes(self) -> usize {
+        let text = self.db.property_value(properties::AGGREGATED_TABLE_PROPERTIES);
+        let text = text.ok().flatten().unwrap_or_default();
+        let size = text.split(';').find(|field| field.trim().starts_with("index block size"));
+        size.and_then(|field| field.rsplit_once('=')?.1.trim().parse().ok()).unwrap_or(usize::MAX)
+    }
+
     fn file_stats(self) -> RowStats {
         let name = properties::AGGREGATED_TABLE_PROPERTIES;
         let get = |family| self.db.property_value_cf(family, name).ok().flatten();

@@ -86,6 +86,15 @@ impl Snapshot {
         self.generation().sizes().on_disk
     }
 
+    /// Flushes the store, and returns the current size of RocksDB's index of its keys.
+    ///
+    /// # Errors
+    /// Fails if the flush does.
+    pub fn measure_key_index(&self) -> Result<usize, Error> {
+        self.generation().flush()?;
+        Ok(self.generation().stats().key_index_bytes())
+    }
+
     /// Returns another snapshot of the same state.
     pub fn share(&self) -> Snapshot {
         Snapshot::new(self.point.clone(), self.scope, self.latest.clone())

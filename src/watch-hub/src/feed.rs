@@ -59,7 +59,7 @@ impl Feed {
         let full = state.queue.len() >= limits.batches || state.bytes + size > limits.bytes;
         let is_over_budget = match pressure {
             // All streams share one batch, whereas several may each read their own.
-            _ if batch.len > 3 * orrery_memory::limits::revision_events() => true,
+            _ if batch.len > 2 * orrery_memory::limits::revision_events() => true,
             Pressure::Low => false,
             Pressure::High => state.bytes > HIGH_PRESSURE_BYTES_MAX,
             Pressure::Full => true,

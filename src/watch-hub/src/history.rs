@@ -144,7 +144,7 @@ impl HistoryRead {
             return Ok(Chunk::Compacted { compact_rev, readable_from: compact_rev });
         }
         let events_max = orrery_memory::limits::revision_events();
-        match self.events(view, events_max / 8) {
+        match self.events(view, events_max / 12) {
             Err(error) if error == mvcc::Error::TOO_LARGE => {}
             result => return result,
         }

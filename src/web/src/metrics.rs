@@ -199,6 +199,8 @@ metrics! {
             "Memory that requests, responses, streams, watch events and connections may use";
         account_used_bytes: Gauge, "orrery_memory_account_used_bytes",
             "Memory that is charged or reserved for them";
+        account_excess_bytes: Gauge, "orrery_memory_account_excess_bytes",
+            "The part of that which the process holds without a charge, beyond half of its limit";
         account_refusals: Counter, "orrery_memory_refusals",
             "Requests, streams and watchers that were refused by a limit of the memory";
         open_views: Gauge, "etcd_mvcc_db_open_read_transactions",
@@ -248,6 +250,7 @@ impl ServerMetrics {
         let account = orrery_memory::ACCOUNT.usage();
         self.account_bytes.set(to_i64(account.size_bytes));
         self.account_used_bytes.set(to_i64(account.used_bytes));
+        self.account_excess_bytes.set(to_i64(account.excess_bytes));
         self.account_refusals
             .inner()
             .fetch_max(account.refusals, std::sync::atomic::Ordering::Relaxed);

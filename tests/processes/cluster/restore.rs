@@ -180,7 +180,7 @@ async fn pruning_error_lasts_until_its_cause_is_gone() {
             }
         };
         tokio::select! {
-            () = listed.cluster.wait_log_again(0, "uploaded backup checkpoint", 1) => {}
+            () = listed.cluster.wait_log_again(0, "uploaded backup checkpoint") => {}
             () = write => {}
         }
         listed.refuses("backup status", "cannot prune").await;

@@ -95,9 +95,9 @@ pub(crate) const TASKS: &[Task] = &[
     }),
     task(
         "memory-stress",
-        "bursts of every method (root; SECONDS=1800, MIB=256, SCALE=1, SEED=7, ONLY=/Range)",
+        "bursts of every method (root; SECONDS=1800, MIB=256, SCALE=1, SEED=7, first ROUND=0)",
         |sh| {
-            for name in ["SECONDS", "MIB", "SCALE", "ONLY"] {
+            for name in ["SECONDS", "MIB", "SCALE", "ROUND"] {
                 if let Some(value) = option(sh, name) {
                     sh.set_var(format!("ORRERY_STRESS_{name}"), value);
                 }

@@ -321,6 +321,11 @@ pub(crate) fn is_essential(path: &str) -> bool {
     )
 }
 
+/// Returns whether the RPC at `path` is served on the connections that are reserved for probes.
+pub(crate) fn is_probe(path: &str) -> bool {
+    matches!(split_path(path), Some((HEALTH, "Check") | (DIAGNOSIS, _)))
+}
+
 pub(crate) fn is_service(service: &str) -> bool {
     ALL.iter().any(|method| method.service == service)
 }

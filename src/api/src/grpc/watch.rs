@@ -254,7 +254,7 @@ where
             tokio::select! {
                 first = self.session.next_response() => {
                     let mut all = self.session.ready_responses();
-                    all.push_front(first.map_err(orrery_requests::Error::from)?);
+                    all.push_front(first.map_err(read_failed)?);
                     return self.translate(Side::Local, all);
                 }
                 response = next_from_source(&mut self.split) => {
@@ -342,6 +342,15 @@ async fn next<R: Stream + Unpin>(requests: &mut Option<R>) -> Option<R::Item> {
         Some(requests) => requests.next().await,
         None => std::future::pending().await,
     }
+}
+
+/// Returns the error of a stream whose events could not be read.
+fn read_failed(error: orrery_tables::mvcc::Error) -> orrery_requests::Error {
+    if error != orrery_tables::mvcc::Error::TOO_LARGE {
+        return error.into();
+    }
+    let max = orrery_memory::limits::revision_events();
+    orrery_memory::Refusal::TooMany { what: "events in one revision for a watcher", max }.into()
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ pub(super) const FRAME_BYTES_MAX: usize = 16 << 10;
 const BLOCK_BYTES_MAX: usize = 2 << 20;
 
 /// Frame types.
+const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 
@@ -91,6 +92,17 @@ impl AuthorityFilter {
         buffer.put_slice(&self.output[..bytes]);
         self.output.advance(bytes);
         release_if_empty(&mut self.output);
+    }
+
+    /// Returns the bytes that the filter holds.
+    pub(super) fn held_bytes(&self) -> usize {
+        let block = self.block.as_ref().map_or(0, |block| block.fields.len());
+        self.input.len() + block + self.output.len()
+    }
+
+    /// Returns the number of DATA frames that have passed since the last call.
+    pub(super) fn take_data_frames(&mut self) -> usize {
+        std::mem::take(&mut self.scanner.data_frames)
     }
 
     /// Returns whether all further bytes can bypass the filter, as on an HTTP/1.1 connection.
@@ -155,6 +167,8 @@ fn release_if_empty(buffer: &mut BytesMut) {
 struct Scanner {
     position: Position,
     table: Table,
+    /// See [`AuthorityFilter::take_data_frames`].
+    data_frames: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -210,6 +224,7 @@ impl Scanner {
     fn accept_frame(&mut self, bytes: &[u8]) -> Option<Head> {
         let head = Head::parse(bytes)?;
         if head.kind != HEADERS {
+            self.data_frames += usize::from(head.kind == DATA);
             return Some(head);
         }
         if head.flags & END_HEADERS == 0 || head.frame_bytes() > BLOCK_BYTES_MAX {

@@ -5,7 +5,7 @@ use std::{
     convert::Infallible,
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -25,13 +25,14 @@ use tower::ServiceExt;
 
 use super::{
     connection_limit::Slot, drain::DrainOnDrop, executor::Spawner, read_ahead::ReadAhead,
-    request_body::RequestBody, response_body::ResponseBody, unparsed::Parsed,
+    request_body::RequestBody, response_body::ResponseBody, stream_tables::StreamTables,
+    unparsed::Parsed,
 };
 use crate::{
     grpc::{CertificateName, GrpcRoutes, is_grpc, method, refused},
     memory::{CallMemory, Priority},
 };
-use orrery_memory::{Charge, Class, Refusal, limits};
+use orrery_memory::{Refusal, limits};
 
 /// Memory of a header without its name and value, in bytes.
 const HEADER_OVERHEAD: usize = 96;
@@ -39,11 +40,8 @@ const HEADER_OVERHEAD: usize = 96;
 /// Above the size of all metrics, in bytes.
 const METRICS_BYTES: usize = 1 << 20;
 
-/// An HTTP/1.1 request of up to this size does not enlarge the connection's read buffer.
-const SMALL_REQUEST_BYTES: u64 = 32 << 10;
-
-/// The largest size of that buffer, which hyper keeps until the connection closes.
-const GROWN_BUFFER_BYTES: usize = 1 << 20;
+/// Longer headers of HTTP/1.1 enlarge a buffer that hyper keeps until the connection closes.
+const SMALL_HEAD_BYTES: usize = 32 << 10;
 
 /// The services of a listener: gRPC, and HTTP routes for all other requests.
 #[derive(Clone)]
@@ -68,8 +66,7 @@ pub(super) struct ConnService {
     pub(super) slot: Arc<Slot>,
     pub(super) spawner: Spawner,
     pub(super) parsed: Parsed,
-    /// For [`GROWN_BUFFER_BYTES`].
-    pub(super) buffer: OnceLock<Charge>,
+    pub(super) tables: StreamTables,
 }
 
 /// The future of a call.
@@ -92,21 +89,24 @@ impl Service<Request<Incoming>> for ConnService {
         let head_bytes = request.uri().path().len()
             + request.uri().query().map_or(0, str::len)
             + header_bytes(request.headers());
-        let closes_connection = !self.can_keep_buffer(&request, head_bytes);
-        match CallMemory::open(share, priority(request.uri().path(), is_grpc), head_bytes) {
-            Ok(call) => CallFuture {
-                response: self.start(request, &call),
-                call: Some(call),
-                closes_connection,
-            },
+        let is_http2 = request.version() == Version::HTTP_2;
+        let closes_connection = !is_http2 && head_bytes > SMALL_HEAD_BYTES;
+        let priority = priority(request.uri().path(), is_grpc);
+        let (response, call) = match CallMemory::open(share, priority, head_bytes) {
+            Ok(call) => (self.start(request, is_grpc, &call), call),
             Err(refusal) => {
+                let call = CallMemory::unopened(share);
                 if !is_grpc {
-                    drop(DrainOnDrop::new(request.into_body()));
+                    drop(self.drained(request.into_body(), &call));
                 }
-                let response = std::future::ready(refusal_response(refusal, is_grpc)).boxed();
-                CallFuture { response, call: Some(CallMemory::unopened(share)), closes_connection }
+                let response = std::future::ready(refusal_response(refusal, is_grpc));
+                (response.boxed(), call)
             }
+        };
+        if is_http2 {
+            self.tables.record_call();
         }
+        CallFuture { response, call: Some(call), closes_connection }
     }
 }
 
@@ -114,6 +114,7 @@ impl ConnService {
     fn start(
         &self,
         mut request: Request<Incoming>,
+        is_grpc: bool,
         call: &CallMemory,
     ) -> BoxFuture<'static, Response> {
         request.extensions_mut().insert(call.clone());
@@ -123,10 +124,12 @@ impl ConnService {
         if let Some(client) = &self.client {
             request.extensions_mut().insert(client.clone());
         }
-        let has_permit = self.slot.has_permit() || is_probe(&request) || self.slot.try_acquire();
+        let has_permit = self.slot.has_permit()
+            || is_probe(request.uri().path(), is_grpc)
+            || self.slot.try_acquire();
         let ListenerServices { grpc, http } = &self.services;
         let mut reserved_bytes = 0;
-        let (router, request) = if is_grpc(&request) {
+        let (router, request) = if is_grpc {
             let request = match grpc.fast_path.as_ref().filter(|_| has_permit) {
                 Some(fast_path) => match fast_path.try_serve(request) {
                     Ok(response) => return response,
@@ -138,7 +141,7 @@ impl ConnService {
         } else {
             reserved_bytes = response_bytes(request.uri().path());
             request.extensions_mut().insert(self.parsed.clone());
-            (http, request.map(|body| Body::new(DrainOnDrop::new(body))))
+            (http, request.map(|body| Body::new(self.drained(body, call))))
         };
         let request = self.charge_body(request, call);
         // Cloning a router only copies a pointer.
@@ -160,21 +163,8 @@ impl ConnService {
         })
     }
 
-    /// Returns whether the connection may stay open with the read buffer that `request` leaves.
-    /// Such buffers get at most an eighth of the account.
-    fn can_keep_buffer(&self, request: &Request<Incoming>, head_bytes: usize) -> bool {
-        let body_bytes = request.body().size_hint().upper().unwrap_or(u64::MAX);
-        if request.version() == Version::HTTP_2
-            || body_bytes.max(head_bytes as u64) <= SMALL_REQUEST_BYTES
-            || self.buffer.get().is_some()
-        {
-            return true;
-        }
-        let share = self.slot.share();
-        share.account().has_plenty_for(share.account().size() / 8 + GROWN_BUFFER_BYTES)
-            && share
-                .charge(Class::Lasting, GROWN_BUFFER_BYTES)
-                .is_ok_and(|charge| self.buffer.set(charge).is_ok())
+    fn drained(&self, body: Incoming, call: &CallMemory) -> DrainOnDrop<Incoming> {
+        DrainOnDrop::new(body, call.clone(), self.parsed.clone())
     }
 
     fn charge_body(&self, request: Request, call: &CallMemory) -> Request {
@@ -228,10 +218,10 @@ fn response_bytes(path: &str) -> usize {
     }
 }
 
-/// Returns whether a request needs no RPC permit: the gRPC health check and all non-gateway HTTP.
-fn is_probe(request: &Request<Incoming>) -> bool {
-    let path = request.uri().path();
-    if is_grpc(request) { path == "/grpc.health.v1.Health/Check" } else { !path.starts_with("/v3") }
+/// Returns whether a request needs no RPC permit: the gRPC health check, that of `orrery status`,
+/// and all non-gateway HTTP.
+fn is_probe(path: &str, is_grpc: bool) -> bool {
+    if is_grpc { method::is_probe(path) } else { !path.starts_with("/v3") }
 }
 
 /// Returns a gRPC status, or else an error in the format of the JSON gateway.

@@ -11,6 +11,9 @@ use bytes::{Buf, Bytes};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::{runtime::Handle, time::timeout};
 
+use super::unparsed::Parsed;
+use crate::memory::CallMemory;
+
 /// Maximum bytes to drain. No real client sends this much to an endpoint that ignores the body.
 const BYTES_MAX: usize = 64 << 20;
 
@@ -18,11 +21,16 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A body that is drained when dropped. HTTP/2 resets a stream whose body is unread, and the client
 /// then misses the response.
-pub(super) struct DrainOnDrop<B: Body<Data = Bytes> + Send + Unpin + 'static>(Option<B>);
+pub(super) struct DrainOnDrop<B: Body<Data = Bytes> + Send + Unpin + 'static> {
+    body: Option<B>,
+    /// The call counts as open while its body is drained.
+    call: CallMemory,
+    parsed: Parsed,
+}
 
 impl<B: Body<Data = Bytes> + Send + Unpin + 'static> DrainOnDrop<B> {
-    pub(super) fn new(body: B) -> DrainOnDrop<B> {
-        DrainOnDrop(Some(body))
+    pub(super) fn new(body: B, call: CallMemory, parsed: Parsed) -> DrainOnDrop<B> {
+        DrainOnDrop { body: Some(body), call, parsed }
     }
 }
 
@@ -34,31 +42,33 @@ impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Body for DrainOnDrop<B> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        self.0.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+        self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(Body::is_end_stream)
+        self.body.as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.as_ref().map(Body::size_hint).unwrap_or_default()
+        self.body.as_ref().map(Body::size_hint).unwrap_or_default()
     }
 }
 
 impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Drop for DrainOnDrop<B> {
     fn drop(&mut self) {
-        let unread = self.0.take().filter(|body| !body.is_end_stream());
+        let unread = self.body.take().filter(|body| !body.is_end_stream());
         // No runtime means that the process is exiting.
         if let (Some(body), Ok(runtime)) = (unread, Handle::try_current()) {
-            runtime.spawn(timeout(DRAIN_TIMEOUT, drain(body)));
+            runtime
+                .spawn(timeout(DRAIN_TIMEOUT, drain(body, self.call.clone(), self.parsed.clone())));
         }
     }
 }
 
-async fn drain<B: Body<Data = Bytes> + Unpin>(mut body: B) {
+async fn drain<B: Body<Data = Bytes> + Unpin>(mut body: B, _call: CallMemory, parsed: Parsed) {
     let mut remaining = BYTES_MAX;
     while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        parsed.note();
         let bytes = frame.data_ref().map_or(0, Buf::remaining);
         let Some(rest) = remaining.checked_sub(bytes) else { return };
         remaining = rest;
@@ -100,7 +110,8 @@ mod tests {
     async fn drains_unread_body_up_to_limit() {
         for (chunks, expected) in [(0, 0), (3, 3), (100, 65)] {
             let read = Arc::new(AtomicUsize::new(0));
-            drop(DrainOnDrop::new(ChunkedBody(chunks, read.clone())));
+            let call = CallMemory::unopened(&crate::memory::tests::share());
+            drop(DrainOnDrop::new(ChunkedBody(chunks, read.clone()), call, Parsed::default()));
             for _ in 0..10 {
                 tokio::task::yield_now().await;
             }

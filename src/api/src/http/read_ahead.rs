@@ -20,7 +20,10 @@ use hyper::{
     rt::Executor,
 };
 
-use crate::{grpc::refused, memory::CallMemory};
+use crate::{
+    grpc::refused,
+    memory::{CallMemory, INCLUDED_BYTES},
+};
 use orrery_memory::Charge;
 
 /// Maximum buffered bytes per stream: 250,000 lease renewals.
@@ -34,9 +37,6 @@ const CHUNK_BYTES_MAX: usize = 16 << 10;
 
 /// A shorter frame is copied, so that it does not pin the connection's read buffer.
 const COPIED_BYTES_MAX: usize = 8 << 10;
-
-/// Buffered bytes that the charge of the call includes.
-const INCLUDED_BYTES: usize = 2 << 10;
 
 /// A request body that is read even while its handler does not.
 pub(super) struct ReadAhead(Arc<Mutex<State>>);

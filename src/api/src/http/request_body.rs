@@ -18,7 +18,7 @@ use crate::{
 use orrery_memory::{PROGRESS_BYTES_MIN, STALL_TIME};
 
 /// Time for the rest of a request to arrive: the largest by default at 25 kB a second.
-const ARRIVAL_TIME_MAX: Duration = Duration::from_mins(1);
+pub(super) const ARRIVAL_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// A request body. That of a stream has no deadline, and is charged by message instead.
 pub(super) struct RequestBody {

@@ -1,9 +1,13 @@
 //! The accept loop: connections, TLS and graceful shutdown.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{future::poll_fn, io, net::SocketAddr, sync::Arc, task::Poll, time::Duration};
 
 use axum::Router;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::{
+    StreamExt,
+    future::{BoxFuture, OptionFuture},
+    stream::FuturesUnordered,
+};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto::Builder,
@@ -23,6 +27,7 @@ use super::{
     go_away::LIMIT_EXCEEDED,
     listener::{Listener, Socket},
     socket::AcceptedSocket,
+    stream_tables::StreamTables,
     unparsed::Parsed,
 };
 use orrery_concurrency::watch;
@@ -278,7 +283,9 @@ impl Server {
         let (client, expiry) = client.map(|client| (client.name, client.expiry)).unzip();
         let spawner = Spawner::default();
         let parsed = Parsed::default();
-        let socket = socket.with_authority_filter(consumed).charging_unparsed(parsed.clone());
+        let tables = StreamTables::new(slot.share().clone());
+        let socket =
+            socket.with_authority_filter(consumed).charging(parsed.clone(), tables.clone());
         let service = ConnService {
             services: svc,
             addr,
@@ -286,58 +293,90 @@ impl Server {
             slot: slot.clone(),
             spawner: spawner.clone(),
             parsed,
-            buffer: Default::default(),
+            tables: tables.clone(),
         };
         let builder = builder(self.config, spawner.clone());
         let mut rpcs = InlineExecutor::new(spawner);
         let socket = TokioIo::new(CoalescingWriter::new(socket, addr));
         let connection = builder.serve_connection_with_upgrades(socket, service);
         let mut connection = std::pin::pin!(connection);
-        let must_close = async {
+        let remote_addr = || addr.map(|addr| addr.to_string()).unwrap_or_default();
+        let must_leave = when_woken(async {
             tokio::select! {
-                () = self.shutdown.cancelled() => (),
-                Some(()) = waiting_resumed(must_wait) => (),
-            }
-        };
-        let outcome = tokio::select! {
-            outcome = rpcs.run(connection.as_mut()) => outcome,
-            () = must_close => {
-                connection.as_mut().graceful_shutdown();
-                tokio::select! {
-                    outcome = rpcs.run(connection.as_mut()) => outcome,
-                    () = self.abort.cancelled() => return,
+                () = self.shutdown.cancelled() => None,
+                Some(()) = waiting_resumed(must_wait) => None,
+                Some(()) = OptionFuture::from(expiry.flatten().map(orrery_tls::Expiry::wait)) => {
+                    tracing::info!(remote_addr = remote_addr(), "{EXPIRED}");
+                    Some(EXPIRY_GRACE)
                 }
+                () = tables.oversized() => {
+                    tracing::info!(remote_addr = remote_addr(), "{OVERSIZED}");
+                    Some(DRAIN_TIMEOUT)
+                }
+                () = slot.evicted() => Some(DRAIN_TIMEOUT),
             }
-            Some(()) = OptionFuture::from(expiry.flatten().map(orrery_tls::Expiry::wait)) => {
-                let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
-                tracing::info!(remote_addr, "closing a connection whose client certificate expired");
-                connection.as_mut().graceful_shutdown();
-                timeout(EXPIRY_GRACE, rpcs.run(connection.as_mut())).await.unwrap_or(Ok(()))
-            }
-            () = slot.share().stalled() => {
-                let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
-                tracing::warn!(remote_addr, "closed a stalled client connection to free memory");
-                return;
-            }
+        });
+        let serving = async {
+            let drain_time = tokio::select! {
+                outcome = rpcs.run(connection.as_mut()) => return outcome,
+                drain_time = must_leave => drain_time,
+            };
             // Queued RPCs have not started, so the client can safely retry them elsewhere.
-            () = slot.evicted() => {
-                if slot.has_queued_rpcs() {
-                    return;
-                }
-                connection.as_mut().graceful_shutdown();
-                let finished = timeout(DRAIN_TIMEOUT, rpcs.run(connection.as_mut())).await;
-                finished.unwrap_or(Ok(()))
+            if drain_time.is_some() && slot.has_queued_rpcs() {
+                return Ok(());
+            }
+            connection.as_mut().graceful_shutdown();
+            tokio::select! {
+                outcome = rpcs.run(connection.as_mut()) => outcome,
+                Some(()) = OptionFuture::from(drain_time.map(sleep)) => Ok(()),
+                () = self.abort.cancelled() => Ok(()),
             }
         };
-        let Err(error) = outcome else { return };
+        let must_close = when_woken(async {
+            tokio::select! {
+                () = slot.share().stalled() => STALLED,
+                () = tables.overflowed() => OVERFLOWED,
+            }
+        });
+        let overflowed =
+            poll_fn(|_| if tables.has_overflowed() { Poll::Ready(()) } else { Poll::Pending });
+        let outcome = tokio::select! {
+            biased;
+            // First, because serving may use up the task's budget, without which no timer fires.
+            reason = must_close => Err(reason),
+            outcome = serving => Ok(outcome),
+            // Last, so that these tables are freed before this thread grows any others.
+            () = overflowed => Err(OVERFLOWED),
+        };
+        let error = match outcome {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error,
+            Err(reason) => {
+                slot.share().account().count_refusal();
+                return tracing::warn!(remote_addr = remote_addr(), "{reason}");
+            }
+        };
         if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
-            let remote_addr = addr.map(|addr| addr.to_string()).unwrap_or_default();
+            let remote_addr = remote_addr();
             tracing::warn!(remote_addr, limit = "header_too_large", "{LIMIT_EXCEEDED}");
         } else {
             tracing::debug!(error, "connection closed with error");
         }
     }
 }
+
+/// Polls `future` only when it has woken the task. A connection's task wakes for each request, and
+/// polling a signal takes a lock that all connections share.
+async fn when_woken<F: Future>(future: F) -> F::Output {
+    FuturesUnordered::from_iter([future]).select_next_some().await
+}
+
+/// The log messages of connections that this member ends.
+const EXPIRED: &str = "closing a connection whose client certificate expired";
+const OVERSIZED: &str = "asking a client to reconnect to free memory";
+const STALLED: &str = "closed a stalled client connection to free memory";
+const OVERFLOWED: &str = "closed a client connection to free the memory of its earlier calls; to \
+                          allow more concurrent calls, give the member more memory";
 
 /// Identical to etcd's log message.
 const REJECTED: &str = "rejected connection on client endpoint";

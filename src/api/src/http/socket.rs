@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use super::{
     authority::AuthorityFilter,
     connection_limit::Slot,
+    stream_tables::StreamTables,
     unparsed::{Parsed, Unparsed},
 };
 use orrery_net::Stream;
@@ -21,6 +22,13 @@ use orrery_net::Stream;
 /// can take 70 times their size.
 const BYTES_PER_BUDGET_UNIT: usize = 4 << 10;
 
+/// Likewise for DATA frames, each of which takes an entry in a table that never shrinks.
+const FRAMES_PER_BUDGET_UNIT: usize = 8;
+
+/// The most that one read of HTTP/1.1 or WebSocket returns. hyper doubles its buffer whenever a
+/// read fills it, up to 1 MiB, and keeps it while the request waits.
+const READ_BYTES_MAX: usize = (16 << 10) - 1;
+
 /// The socket owns its slot because a connection upgraded to a WebSocket outlives the task that
 /// accepted it.
 pub(super) struct AcceptedSocket {
@@ -28,7 +36,17 @@ pub(super) struct AcceptedSocket {
     ahead: ReadAhead,
     slot: Arc<Slot>,
     /// `None` below TLS, and before HTTP is served.
-    unparsed: Option<Unparsed>,
+    charges: Option<Charges>,
+}
+
+/// The memory that follows from the traffic of a connection.
+struct Charges {
+    unparsed: Unparsed,
+    tables: StreamTables,
+    /// Bytes written since the last read.
+    written_bytes: usize,
+    /// Whether the socket has taken nothing of the last write.
+    is_write_blocked: bool,
 }
 
 /// Bytes read from the socket but not yet returned to the reader.
@@ -41,7 +59,7 @@ enum ReadAhead {
 
 impl AcceptedSocket {
     pub(super) fn new(socket: Stream, slot: Arc<Slot>) -> AcceptedSocket {
-        AcceptedSocket { socket, ahead: ReadAhead::Empty, slot, unparsed: None }
+        AcceptedSocket { socket, ahead: ReadAhead::Empty, slot, charges: None }
     }
 
     pub(super) fn slot(&self) -> &Arc<Slot> {
@@ -73,51 +91,88 @@ impl AcceptedSocket {
         self
     }
 
-    /// Charges what is read to the connection's share, until it is `parsed`.
-    pub(super) fn charging_unparsed(self, parsed: Parsed) -> AcceptedSocket {
-        AcceptedSocket { unparsed: Some(Unparsed::new(self.slot.share().clone(), parsed)), ..self }
+    /// Charges what is read until it is `parsed`, and reports the traffic to `tables`.
+    pub(super) fn charging(self, parsed: Parsed, tables: StreamTables) -> AcceptedSocket {
+        let unparsed = Unparsed::new(self.slot.share().clone(), parsed);
+        let charges = Some(Charges { unparsed, tables, written_bytes: 0, is_write_blocked: false });
+        AcceptedSocket { charges, ..self }
     }
 
     fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if let (Poll::Ready(Ok(bytes)), Some(unparsed)) = (&written, &mut self.unparsed) {
-            unparsed.record_write(*bytes);
+        if let Some(charges) = &mut self.charges {
+            charges.is_write_blocked = written.is_pending();
+            if let Poll::Ready(Ok(bytes)) = written {
+                charges.written_bytes += bytes;
+                charges.unparsed.update();
+                self.slot.share().record_write(bytes);
+            }
         }
         written
     }
 
+    /// Reads once. Returns whether it has read something, all of which the filter has kept.
     fn poll_filtered(
         &mut self,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let AcceptedSocket { socket, ahead, .. } = self;
-        let mut socket = Pin::new(socket);
+    ) -> Poll<io::Result<bool>> {
+        let AcceptedSocket { socket, ahead, charges, .. } = self;
+        let socket = Pin::new(socket);
         match ahead {
             ReadAhead::Byte(byte) if buf.remaining() > 0 => {
                 buf.put_slice(&[*byte]);
                 *ahead = ReadAhead::Empty;
-                return Poll::Ready(Ok(()));
+                Poll::Ready(Ok(false))
             }
             ReadAhead::Filter(authority) => {
                 let start = buf.filled().len();
+                let mut is_kept = false;
                 authority.read(buf);
-                while buf.filled().len() == start {
-                    ready!(socket.as_mut().poll_read(cx, buf))?;
-                    if buf.filled().len() == start {
-                        break; // EOF
-                    }
+                if buf.filled().len() == start {
+                    ready!(socket.poll_read(cx, buf))?;
+                    let has_read = buf.filled().len() > start;
                     let unchanged = authority.filter(&buf.filled()[start..]);
                     buf.set_filled(start + unchanged);
                     authority.read(buf);
+                    is_kept = has_read && buf.filled().len() == start;
                 }
                 if authority.is_finished() {
                     *ahead = ReadAhead::Empty;
                 }
-                return Poll::Ready(Ok(()));
+                Poll::Ready(Ok(is_kept))
             }
-            ReadAhead::Empty | ReadAhead::Byte(_) => {}
+            ReadAhead::Empty if charges.is_some() && buf.remaining() > READ_BYTES_MAX => {
+                let mut part = ReadBuf::new(buf.initialize_unfilled_to(READ_BYTES_MAX));
+                ready!(socket.poll_read(cx, &mut part))?;
+                let bytes = part.filled().len();
+                buf.advance(bytes);
+                Poll::Ready(Ok(false))
+            }
+            ReadAhead::Empty | ReadAhead::Byte(_) => socket.poll_read(cx, buf).map_ok(|()| false),
         }
-        socket.poll_read(cx, buf)
+    }
+}
+
+impl Charges {
+    /// Resolves once the connection may read more.
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.tables.record_writes(std::mem::take(&mut self.written_bytes), self.is_write_blocked);
+        self.unparsed.poll_ready(cx)
+    }
+
+    fn record_read(&mut self, cx: &mut Context<'_>, bytes: usize, ahead: &mut ReadAhead) {
+        let mut frames = 0;
+        if let ReadAhead::Filter(filter) = ahead {
+            frames = filter.take_data_frames();
+            self.unparsed.record_filtered(filter.held_bytes());
+            self.tables.record_read(Poll::Ready(frames));
+        } else {
+            self.unparsed.record_read(bytes);
+        }
+        for _ in 0..(bytes / BYTES_PER_BUDGET_UNIT).max(frames / FRAMES_PER_BUDGET_UNIT) {
+            let Poll::Ready(unit) = tokio::task::coop::poll_proceed(cx) else { break };
+            unit.made_progress();
+        }
     }
 }
 
@@ -127,20 +182,22 @@ impl AsyncRead for AcceptedSocket {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(unparsed) = &mut self.unparsed {
-            ready!(unparsed.poll_ready(cx));
-        }
+        let this = &mut *self;
         let before = buf.filled().len();
-        ready!(self.poll_filtered(cx, buf))?;
-        if let Some(unparsed) = &mut self.unparsed {
-            let bytes = buf.filled().len() - before;
-            unparsed.record_read(bytes);
-            for _ in 0..bytes / BYTES_PER_BUDGET_UNIT {
-                let Poll::Ready(unit) = tokio::task::coop::poll_proceed(cx) else { break };
-                unit.made_progress();
+        while this.charges.as_mut().map_or(Poll::Ready(Ok(())), |it| it.poll_ready(cx))?.is_ready()
+            && let Poll::Ready(is_kept) = this.poll_filtered(cx, buf)?
+        {
+            if let Some(charges) = &mut this.charges {
+                charges.record_read(cx, buf.filled().len() - before, &mut this.ahead);
+            }
+            if !is_kept {
+                return Poll::Ready(Ok(()));
             }
         }
-        Poll::Ready(Ok(()))
+        if let Some(charges) = &this.charges {
+            charges.tables.record_read(Poll::Pending);
+        }
+        Poll::Pending
     }
 }
 

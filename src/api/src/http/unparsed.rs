@@ -1,10 +1,11 @@
 //! Charges the bytes that a connection has read, but that belong to no call yet: an unfinished
 //! block of headers, or an unfinished WebSocket message. Either can take megabytes.
 //!
-//! The parsers do not tell what they hold. It is at most what was read since they last yielded
-//! something, or since the last write, which is how the control frames of HTTP/2 show.
+//! The parsers of HTTP/1.1 and WebSocket do not tell what they hold. It is at most what was read
+//! since they last yielded something. For HTTP/2, the authority filter holds such a block.
 
 use std::{
+    io,
     pin::Pin,
     sync::{
         Arc,
@@ -16,6 +17,7 @@ use std::{
 
 use tokio::time::{Sleep, sleep};
 
+use super::request_body::ARRIVAL_TIME_MAX;
 use orrery_memory::{Charge, Class, Share};
 
 /// What the charge of the connection includes.
@@ -26,106 +28,139 @@ const RETRY: Duration = Duration::from_millis(10);
 
 /// Tells a connection that what it has read has been parsed. A request extension.
 #[derive(Clone, Debug, Default)]
-pub struct Parsed(Arc<Signals>);
-
-#[derive(Debug, Default)]
-struct Signals {
-    has_parsed: AtomicBool,
-    is_upgraded: AtomicBool,
-}
+pub struct Parsed(Arc<AtomicBool>);
 
 /// The unparsed bytes of a connection.
 pub(super) struct Unparsed {
     share: Share,
     parsed: Parsed,
+    /// Bytes that the parser of HTTP/1.1 or WebSocket may hold.
     bytes: usize,
+    /// Bytes that the authority filter holds.
+    filter_bytes: usize,
+    /// The part of both that is charged, and counts as waiting for the client.
+    excess_bytes: usize,
     charge: Charge,
     retry: Option<Pin<Box<Sleep>>>,
+    /// Set while large headers are unfinished.
+    deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl Parsed {
     /// Ends the charge for all that the connection has read.
     pub fn note(&self) {
-        self.0.has_parsed.store(true, Relaxed);
-    }
-
-    /// Marks the connection as a WebSocket. Only [`Parsed::note`] then ends the charge, because
-    /// pings may come between the fragments of a message.
-    pub fn note_upgrade(&self) {
-        self.0.is_upgraded.store(true, Relaxed);
+        self.0.store(true, Relaxed);
     }
 }
 
 impl Unparsed {
     pub(super) fn new(share: Share, parsed: Parsed) -> Unparsed {
-        Unparsed { charge: share.empty(Class::Call), share, parsed, bytes: 0, retry: None }
+        Unparsed {
+            charge: share.empty(Class::Call),
+            share,
+            parsed,
+            bytes: 0,
+            filter_bytes: 0,
+            excess_bytes: 0,
+            retry: None,
+            deadline: None,
+        }
     }
 
     /// Resolves once what has been read is charged, so that the connection may read more.
-    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.parsed.0.has_parsed.swap(false, Relaxed) {
-            self.clear();
+    ///
+    /// # Errors
+    /// Fails if large headers have not arrived in time.
+    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.update();
+        if self.filter_bytes > INCLUDED_BYTES
+            || self.excess_bytes > 0 && self.share.calls().admitted == 0
+        {
+            let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(ARRIVAL_TIME_MAX)));
+            if deadline.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+        } else {
+            self.deadline = None;
         }
         // Buffers grow by doubling.
-        while self.charge.resize(2 * self.excess()).is_err() {
+        while self.charge.resize(2 * self.excess_bytes).is_err() {
             ready!(self.retry.get_or_insert_with(|| Box::pin(sleep(RETRY))).as_mut().poll(cx));
             self.retry = None;
         }
-        Poll::Ready(())
+        Poll::Ready(Ok(()))
     }
 
+    /// Records a read of `bytes` of HTTP/1.1 or WebSocket.
     pub(super) fn record_read(&mut self, bytes: usize) {
-        let before = self.excess();
         self.bytes += bytes;
-        if self.excess() > 0 {
-            self.share.enqueue(self.excess() - before);
-        }
+        self.filter_bytes = 0;
     }
 
-    pub(super) fn record_write(&mut self, bytes: usize) {
-        self.share.record_write(bytes);
-        if !self.parsed.0.is_upgraded.load(Relaxed) {
-            self.clear();
-        }
+    /// Records a read of HTTP/2, after which the filter holds `bytes`.
+    pub(super) fn record_filtered(&mut self, bytes: usize) {
+        self.filter_bytes = bytes;
     }
 
-    fn clear(&mut self) {
-        if self.excess() > 0 {
-            self.share.dequeue(self.excess());
-            self.charge.force(0);
+    /// Releases what has been parsed, and makes the share's queue follow.
+    pub(super) fn update(&mut self) {
+        if self.parsed.0.swap(false, Relaxed) {
+            self.bytes = 0;
         }
-        self.bytes = 0;
-    }
-
-    fn excess(&self) -> usize {
-        self.bytes.saturating_sub(INCLUDED_BYTES)
+        let excess = (self.bytes + self.filter_bytes).saturating_sub(INCLUDED_BYTES);
+        if excess > self.excess_bytes {
+            self.share.enqueue(excess - self.excess_bytes);
+        } else if excess < self.excess_bytes {
+            self.share.dequeue(self.excess_bytes - excess);
+            self.charge.force(self.charge.bytes().min(2 * excess));
+        }
+        self.excess_bytes = excess;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-
-    use tokio::time::timeout;
+    use std::task::Waker;
 
     use super::*;
-    use crate::memory::tests::{exhaust, share};
+    use crate::memory::{
+        CallMemory, Priority,
+        tests::{exhaust, share},
+    };
+
+    const MIB: usize = 1 << 20;
+
+    /// Returns the charge in MiB, once the connection may read.
+    fn charged_mib(unparsed: &mut Unparsed) -> Poll<Result<usize, io::ErrorKind>> {
+        let polled = unparsed.poll_ready(&mut Context::from_waker(Waker::noop()));
+        polled.map_ok(|()| unparsed.charge.bytes().div_ceil(MIB)).map_err(|error| error.kind())
+    }
+
+    #[tokio::test]
+    async fn connection_reads_only_while_its_headers_find_memory() {
+        let mut unparsed = Unparsed::new(share(), Parsed::default());
+        unparsed.record_filtered(MIB);
+        unparsed.parsed.note();
+        assert_eq!(charged_mib(&mut unparsed), Poll::Ready(Ok(2)));
+        let _others = exhaust(&unparsed.share);
+        unparsed.record_filtered(2 * MIB);
+        assert_eq!(charged_mib(&mut unparsed), Poll::Pending);
+        unparsed.record_filtered(0);
+        assert_eq!(charged_mib(&mut unparsed), Poll::Ready(Ok(0)));
+    }
 
     #[tokio::test(start_paused = true)]
-    async fn long_message_waits_for_memory_and_counts_as_stalled() {
-        let (share, parsed) = (share(), Parsed::default());
-        let mut unparsed = Unparsed::new(share.clone(), parsed.clone());
-        let _others = exhaust(&share);
-        unparsed.record_read(INCLUDED_BYTES);
-        poll_fn(|cx| unparsed.poll_ready(cx)).await;
-        unparsed.record_read(1);
-        parsed.note_upgrade();
-        unparsed.record_write(2);
-        tokio::select! {
-            () = poll_fn(|cx| unparsed.poll_ready(cx)) => panic!("read without memory"),
-            closed = timeout(Duration::from_mins(1), share.stalled()) => closed.unwrap(),
-        }
-        parsed.note();
-        poll_fn(|cx| unparsed.poll_ready(cx)).await;
+    async fn headers_have_a_deadline_and_what_follows_an_open_call_has_none() {
+        let mut unparsed = Unparsed::new(share(), Parsed::default());
+        let call = CallMemory::open(&unparsed.share, Priority::Normal, 0).unwrap();
+        let mut after_deadline = async || {
+            unparsed.record_read(MIB);
+            assert!(matches!(charged_mib(&mut unparsed), Poll::Ready(Ok(_))));
+            sleep(2 * ARRIVAL_TIME_MAX).await;
+            charged_mib(&mut unparsed)
+        };
+        assert_eq!(after_deadline().await, Poll::Ready(Ok(2)));
+        drop(call);
+        assert_eq!(after_deadline().await, Poll::Ready(Err(io::ErrorKind::TimedOut)));
     }
 }

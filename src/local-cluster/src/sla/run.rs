@@ -7,6 +7,9 @@ use super::{
     read_mode::ReadModes,
 };
 
+/// A history may take 1/N of the memory. A report may compare two, and sorts copies of each.
+const MEMORY_DIVISOR: u64 = 4;
+
 /// The parameters, faults and final results of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -115,13 +118,26 @@ impl History {
     }
 
     /// # Errors
-    /// Fails if a line is unreadable, malformed or too long, or the first line is missing.
-    pub(crate) fn from_lines(mut input: impl std::io::BufRead) -> anyhow::Result<History> {
+    /// Fails if a line is unreadable, malformed or too long, if the first line is missing, or if
+    /// the history does not fit into `memory_bytes`. Its checks and percentiles need all of it.
+    pub(crate) fn from_lines(
+        mut input: impl std::io::BufRead,
+        memory_bytes: u64,
+    ) -> anyhow::Result<History> {
         let mut line = Vec::new();
         orrery_input::lines::read(&mut input, &mut line)?;
         let run = serde_json::from_slice(&line)?;
         let mut probes = Vec::new();
+        let bytes_max = memory_bytes / MEMORY_DIVISOR;
+        let mut bytes = 0;
         while orrery_input::lines::read(&mut input, &mut line)? {
+            bytes += line.len().max(size_of::<Probe>()) as u64;
+            anyhow::ensure!(
+                bytes <= bytes_max,
+                "the history is too large: the limit is {} MiB; to raise it, give this command more \
+                 memory",
+                bytes_max >> 20
+            );
             probes.push(serde_json::from_slice(&line)?);
         }
         Ok(History { run, probes })
@@ -197,7 +213,9 @@ mod tests {
     fn history_round_trips() {
         let lines = history().to_lines().expect("history serializes");
         assert_eq!(lines.lines().count(), 7);
-        assert_eq!(History::from_lines(lines.as_bytes()).expect("history parses"), history());
+        let read = |memory_bytes| History::from_lines(lines.as_bytes(), memory_bytes);
+        assert_eq!(read(1 << 20).expect("history parses"), history());
+        assert!(read(1 << 10).unwrap_err().to_string().starts_with("the history is too large"));
     }
 
     #[test]

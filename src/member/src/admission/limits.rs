@@ -1,5 +1,5 @@
 //! Limits on the replicated state that every member holds in memory: leases, the keys of one lease,
-//! and users and roles.
+//! the index of long keys, and users and roles.
 //!
 //! They are checked only here, by this member's memory. Apply never rejects for them, so members
 //! with different limits stay identical, and existing data opens whatever its size.
@@ -37,6 +37,7 @@ const REFUSAL_FACTOR: u32 = 10;
 enum Subject {
     Leases,
     KeysOfLease(LeaseId),
+    LongKeys,
     Access,
 }
 
@@ -44,6 +45,7 @@ enum Subject {
 pub(super) struct StateLimits {
     reader: Reader,
     leases: Allowance,
+    long_keys: Allowance,
     access: Allowance,
     /// Number of keys that have been attached to leases.
     attached: AtomicUsize,
@@ -60,10 +62,11 @@ struct Allowance(AtomicUsize);
 
 impl StateLimits {
     pub(super) fn new(reader: Reader) -> StateLimits {
-        let allowance = |subject: Subject| Allowance((subject.max() / UNMEASURED_DIVISOR).into());
+        let allowance = |subject: Subject| Allowance(subject.allowance_max().into());
         StateLimits {
             reader,
             leases: allowance(Subject::Leases),
+            long_keys: allowance(Subject::LongKeys),
             access: allowance(Subject::Access),
             attached: AtomicUsize::new(0),
             full: Mutex::default(),
@@ -72,18 +75,26 @@ impl StateLimits {
         }
     }
 
-    /// Admits the leases that `request` grants, and the keys that it attaches to leases.
+    /// Admits the leases that `request` grants, the keys that it attaches, and its long keys.
     pub(super) async fn admit(&self, request: &impl Admissible) -> Result<(), Error> {
         let mut to_measure = Vec::new();
         if request.grants_lease() && !self.leases.take(1) {
             to_measure.push((Subject::Leases, 1));
         }
-        request.attachments(&mut |id, key| {
-            let bytes = KeyList::bytes_for(key, Some(id));
+        let mut long_bytes = 0;
+        request.puts(&mut |put| {
+            if put.key.len() > limits::SHORT_KEY_BYTES {
+                long_bytes += put.key.len();
+            }
+            let Some(id) = LeaseId::from_wire(put.lease) else { return };
+            let bytes = KeyList::bytes_for(&put.key, Some(id));
             if self.must_measure_keys(id, bytes) {
                 to_measure.push((Subject::KeysOfLease(id), bytes));
             }
         });
+        if long_bytes > 0 && !self.long_keys.take(long_bytes) {
+            to_measure.push((Subject::LongKeys, long_bytes));
+        }
         for (subject, amount) in to_measure {
             // Boxed, because the future is large and rarely needed.
             Box::pin(self.admit_measured(subject, amount)).await?;
@@ -114,6 +125,7 @@ impl StateLimits {
     async fn admit_measured(&self, subject: Subject, amount: usize) -> Result<(), Error> {
         let allowance = match subject {
             Subject::Leases => Some(&self.leases),
+            Subject::LongKeys => Some(&self.long_keys),
             Subject::Access => Some(&self.access),
             Subject::KeysOfLease(_) => None,
         };
@@ -128,9 +140,9 @@ impl StateLimits {
         let view = self.reader.view(Freshness::Any).await?;
         let start = Instant::now();
         let used = off_thread(move || subject.measure(&view)).await?;
-        let left = subject.max().checked_sub(used + amount);
+        let left = subject.max().checked_sub(used.saturating_add(amount));
         if let Some(Allowance(allowance)) = allowance {
-            allowance.store(left.unwrap_or(0).min(subject.max() / UNMEASURED_DIVISOR), Relaxed);
+            allowance.store(left.unwrap_or(0).min(subject.allowance_max()), Relaxed);
         }
         let mut full = self.full();
         match left {
@@ -159,14 +171,21 @@ impl Subject {
         match self {
             Subject::Leases => limits::leases(),
             Subject::KeysOfLease(_) => limits::deletion_bytes(),
+            Subject::LongKeys => limits::long_key_bytes(),
             Subject::Access => limits::access_bytes(),
         }
+    }
+
+    fn allowance_max(self) -> usize {
+        // Measuring long keys takes a flush.
+        self.max() / if self == Subject::LongKeys { 4 } else { UNMEASURED_DIVISOR }
     }
 
     fn measure(self, view: &View) -> Result<usize, orrery_storage::Error> {
         match self {
             Subject::Leases => lease::table::count(view.keys().snapshot()),
             Subject::KeysOfLease(id) => view.lease_deletion_bytes(id),
+            Subject::LongKeys => view.keys().snapshot().measure_key_index(),
             Subject::Access => auth::table::total_bytes(view.keys().snapshot()),
         }
     }
@@ -176,6 +195,9 @@ impl Subject {
         match self {
             Subject::Leases => Refusal::TooMany { what: "leases", max },
             Subject::KeysOfLease(_) => Refusal::TooMuch { what: "keys on one lease", bytes: max },
+            Subject::LongKeys => {
+                Refusal::TooMuch { what: "revisions of keys longer than 4 KiB", bytes: max }
+            }
             Subject::Access => {
                 Refusal::TooMuch { what: "users, roles and permissions", bytes: max }
             }

@@ -8,7 +8,7 @@ use orrery_proto::etcdserverpb::{
 use orrery_requests::{Freshness, RequestCost, quota::cost};
 use orrery_state_machine::{Authorizer, AuthzError, prefix_quota::Write};
 use orrery_tables::{auth::Access, mvcc::txn::is_serializable};
-use orrery_types::{KeyRange, LeaseId};
+use orrery_types::KeyRange;
 
 /// A key or lease request.
 pub trait Admissible: RequestCost {
@@ -40,8 +40,8 @@ pub trait Admissible: RequestCost {
         false
     }
 
-    /// Calls `visit` with each key that the request may attach to a lease.
-    fn attachments(&self, _visit: &mut dyn FnMut(LeaseId, &[u8])) {}
+    /// Calls `visit` with each put of the request, in either branch.
+    fn puts(&self, _visit: &mut dyn FnMut(&PutRequest)) {}
 
     /// Returns the bytes that count against the storage quota.
     fn quota_bytes(&self) -> u64 {
@@ -89,8 +89,8 @@ impl Admissible for PutRequest {
         self.range().into_iter().filter(|_| self.prev_kv).for_each(visit);
     }
 
-    fn attachments(&self, visit: &mut dyn FnMut(LeaseId, &[u8])) {
-        LeaseId::from_wire(self.lease).into_iter().for_each(|id| visit(id, &self.key));
+    fn puts(&self, visit: &mut dyn FnMut(&PutRequest)) {
+        visit(self);
     }
 
     fn quota_bytes(&self) -> u64 {
@@ -163,11 +163,11 @@ impl Admissible for TxnRequest {
         is_serializable(self).map(freshness)
     }
 
-    fn attachments(&self, visit: &mut dyn FnMut(LeaseId, &[u8])) {
+    fn puts(&self, visit: &mut dyn FnMut(&PutRequest)) {
         for op in self.success.iter().chain(&self.failure).filter_map(|op| op.request.as_ref()) {
             match op {
-                Request::RequestPut(put) => put.attachments(visit),
-                Request::RequestTxn(txn) => txn.attachments(visit),
+                Request::RequestPut(put) => put.puts(visit),
+                Request::RequestTxn(txn) => txn.puts(visit),
                 Request::RequestRange(_) | Request::RequestDeleteRange(_) => {}
             }
         }

@@ -22,7 +22,7 @@ fn exhaust(account: &'static Account, class: Class, bytes: usize) -> Vec<Charge>
 fn heavier_connections_are_refused_earlier() {
     let account = account();
     let mut held = Vec::new();
-    for (bytes, ceiling) in [(4 * MIB, 72), (MIB, 84), (8 * KIB, 90)] {
+    for (bytes, ceiling) in [(6 * MIB, 72), (MIB, 84), (8 * KIB, 90)] {
         held.push(exhaust(account, Class::Call, bytes));
         assert_eq!(account.usage().used_bytes, ceiling * MIB);
     }
@@ -32,6 +32,20 @@ fn heavier_connections_are_refused_earlier() {
     assert_eq!(account.usage().used_bytes, 96 * MIB);
     drop(held);
     assert_eq!(account.usage().used_bytes, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn memory_without_a_charge_counts_beyond_half_of_the_limit() {
+    static HELD: AtomicUsize = AtomicUsize::new(0);
+    let account = Box::leak(Box::new(Account::measuring(96 * MIB, || Some(HELD.load(Relaxed)))));
+    for (held, heavy, light) in [(128, 72, 90), (158, 42, 60), (250, 12, 30), (100, 72, 90)] {
+        HELD.store(held * MIB, Relaxed);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(account.usage().used_bytes, (72 - heavy) * MIB);
+        assert_eq!(exhaust(account, Class::Call, 6 * MIB).len() * 6, heavy);
+        assert_eq!(exhaust(account, Class::Call, 64 * KIB).len() / 16, light);
+        Share::new(account).charge(Class::Reserve, 8 * KIB).unwrap();
+    }
 }
 
 #[test]

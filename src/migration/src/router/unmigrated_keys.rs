@@ -19,7 +19,7 @@ use orrery_proto::{
     },
 };
 use orrery_requests::{Caller, Error, Freshness};
-use orrery_source_client::{Link, ResponseStream, UnaryRpc};
+use orrery_source_client::{Admit, Link, ResponseStream, UnaryRpc};
 use orrery_state_machine::{COMPACTION_KEY, Rejection, Reply};
 use orrery_tables::migration::{KeyedRequest, Rejection as StandbyError, Side};
 use orrery_types::{LeaseId, Revision};
@@ -40,11 +40,16 @@ impl MigrationRouter {
     /// Forwards an already authorized read to the source.
     ///
     /// # Errors
-    /// Fails if the source returns an error or is unreachable.
-    pub async fn forward_read<Q: UnaryRpc>(&self, read: Q) -> Result<Q::Response, Error> {
+    /// Fails if the source returns an error or is unreachable, or `admit` refuses its response.
+    pub async fn forward_read<Q: UnaryRpc>(
+        &self,
+        read: Q,
+        admit: Option<Admit>,
+    ) -> Result<Q::Response, Error> {
         let deadline = self.deadline();
         loop {
-            match self.link(deadline).await?.call_timeout(read.clone(), READ_TIMEOUT).await {
+            let link = self.link(deadline).await?;
+            match link.call_admitted(read.clone(), READ_TIMEOUT, admit.clone()).await {
                 Err(
                     orrery_source_client::Error::Unsent(_)
                     | orrery_source_client::Error::NoResponse(_),
@@ -66,7 +71,7 @@ impl MigrationRouter {
                 return Ok(Vec::new());
             }
             let request = LeaseTimeToLiveRequest { id: id.get(), keys: true };
-            let mut keys = self.forward_read(request).await?.keys;
+            let mut keys = self.forward_read(request, None).await?.keys;
             // After the cutover, the source's keys under the prefix are out of date.
             keys.retain(|key| !key.starts_with(prefix.as_bytes()));
             Ok(keys)
@@ -183,7 +188,7 @@ impl MigrationRouter {
         revoke: LeaseRevokeRequest,
     ) -> Result<Option<(Reply, Revision)>, Error> {
         let req = LeaseTimeToLiveRequest { id: revoke.id, keys: true };
-        let keys = self.forward_read(req).await?.keys;
+        let keys = self.forward_read(req, None).await?.keys;
         let view = self.deps().reader.view(Freshness::Any).await?;
         for key in keys {
             let delete = Operation::DeleteRange(DeleteRangeRequest { key, ..Default::default() });

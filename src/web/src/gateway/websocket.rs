@@ -93,7 +93,6 @@ async fn relay(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
     let memory = CallMemory::of(call.extensions());
     let share = memory.share();
     let parsed: Parsed = call.extensions().get().cloned().unwrap_or_default();
-    parsed.note_upgrade();
     let (mut sink, messages) = socket.split();
     let mut source = Source { messages, memory: memory.clone(), parsed };
     let (tx, rx) = mpsc::channel(READ_AHEAD);

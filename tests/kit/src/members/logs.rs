@@ -55,10 +55,10 @@ impl Cluster {
         self.wait_process_log(i, READY).await
     }
 
-    /// Waits until the member has logged `text` another `count` times.
-    pub async fn wait_log_again(&self, i: usize, text: &str, count: usize) {
+    /// Waits until the member has logged `text` once more.
+    pub async fn wait_log_again(&self, i: usize, text: &str) {
         let offset = self.members[i].log_length();
-        self.wait_log_from(i, offset, text, |log| log.matches(text).count() >= count).await;
+        self.wait_log_from(i, offset, text, |log| log.contains(text)).await;
     }
 
     async fn wait_log_from(

@@ -1,6 +1,6 @@
 //! A member with 256 MiB refuses what would stay in its memory, and names the limit.
 
-use etcd_client::{DeleteOptions, Permission, PutOptions};
+use etcd_client::{CompactionOptions, DeleteOptions, Permission, PutOptions};
 use futures::{StreamExt, stream};
 
 use super::Limited;
@@ -8,6 +8,7 @@ use orrery_proto::etcdserverpb::{
     LeaseKeepAliveRequest, WatchCreateRequest, WatchRequest, lease_client::LeaseClient,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
+use orrery_testkit::wait::until;
 
 const MIB: usize = 1 << 20;
 
@@ -51,6 +52,20 @@ async fn keys_of_one_deletion_or_lease() {
     assert_eq!(admitted("keys in one deletion: the limit is 48 MiB", delete).await, 0);
     client.lease_revoke(lease).await.unwrap();
     assert_eq!(client.delete("/", all()).await.unwrap().deleted(), 2);
+}
+
+#[tokio::test]
+async fn revisions_of_long_keys_until_they_are_compacted() {
+    let Some(member) = Limited::start("long-keys").await else { return };
+    let mut client = member.client().await;
+    let key = &long_key(0)[..100_000];
+    let limit = "revisions of keys longer than 4 KiB: the limit is 8 MiB";
+    let count = admitted(limit, async |_| client.put(key, "", None).await).await;
+    assert!((30..100).contains(&count), "{count}");
+    let revision = client.put("short", "", None).await.unwrap().header().unwrap().revision();
+    client.compact(revision, Some(CompactionOptions::new().with_physical())).await.unwrap();
+    client.defragment().await.unwrap();
+    until("room for a long key", async || client.put(key, "", None).await).await;
 }
 
 #[tokio::test]

@@ -1,18 +1,29 @@
 //! A member in a cgroup of 256 MiB holds 200 MB, and survives each way of asking for all of it.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use etcd_client::{DeleteOptions, GetOptions, SortOrder, SortTarget, Txn, TxnOp};
 use futures::future::join_all;
 use rand::Rng;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
 use tonic::Streaming;
 
-use super::Limited;
+use super::{
+    Limited,
+    stress::transports::{HTTP2_START, send_unfinished_headers},
+};
 use orrery_proto::etcdserverpb::{
     RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
-use orrery_testkit::machine;
+use orrery_testkit::{
+    machine,
+    wait::{expect, until},
+};
 
 impl Limited {
     /// Writes `keys` values of `bytes` each, in revisions of 400 kB.
@@ -118,6 +129,105 @@ async fn stalled_range_streams() {
 }
 
 #[tokio::test]
+async fn unfinished_header_blocks() {
+    let Some(member) = Limited::start("headers").await else { return };
+    let send = async |_| {
+        let socket = TcpStream::connect(member.cluster.client_address(0)).await.unwrap();
+        // The member closes some connections, and stops reading from others.
+        let _ = timeout(Duration::from_secs(5), send_unfinished_headers(socket)).await;
+    };
+    join_all((0..300).map(send)).await;
+    member.expect_alive("unfinished headers").await;
+}
+
+#[tokio::test]
+async fn connections_that_stay_open_after_a_burst() {
+    let Some(member) = Limited::start("bursts").await else { return };
+    let address = member.cluster.client_address(0);
+    // A GET of `/`, with fields from HPACK's static table, and its cancellation.
+    let frame = |head: [u8; 5], call: u32, payload: &[u8]| {
+        [&head[..], &(2 * call + 1).to_be_bytes(), payload].concat()
+    };
+    let get = |call| frame([0, 0, 3, 1, 5], call, b"\x82\x86\x84");
+    let reset = |call| [get(call), frame([0, 0, 4, 3, 0], call, &[0, 0, 0, 8])].concat();
+    let bursts: [Vec<u8>; 2] =
+        [(0..3000).flat_map(get).collect(), (0..15_000).flat_map(reset).collect()];
+    let mut sockets = Vec::new();
+    for burst in bursts.iter().cycle().take(120) {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        let exchange = async {
+            socket.write_all(&[HTTP2_START, burst].concat()).await?;
+            socket.read_exact(&mut [0; 1000]).await
+        };
+        // The member closes some connections, and does not answer cancelled calls.
+        let _ = timeout(Duration::from_millis(100), exchange).await;
+        sockets.push(socket);
+    }
+    member.cluster.wait_log(0, "to free the memory of its earlier calls").await;
+    drop(sockets);
+    member.expect_alive("bursts").await;
+}
+
+#[tokio::test]
+async fn list_of_keys_that_a_migration_leaves_in_its_source() {
+    let Some(member) = Limited::start("standby").await else { return };
+    let Some(source) = Limited::start("source").await else { return };
+    source.fill(50_000, 4000).await;
+    let mut connect = tokio::process::Command::new(orrery_testkit::orrery());
+    connect.args(["migrate", "connect", "--name=old", "--standby", "--prefix=moved/"]);
+    connect.args(["--source-endpoints", &source.cluster.endpoint(0)]);
+    let output = connect.args(["--endpoints", &member.cluster.endpoint(0)]).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let mut client = member.client().await;
+    let list = |limit| Some(GetOptions::new().with_prefix().with_limit(limit));
+    until("the standby", async || {
+        let keys = client.get("/", list(500)).await.map(|response| response.kvs().len());
+        expect(matches!(keys, Ok(500)), format!("{keys:?}"))
+    })
+    .await;
+    let error = client.get("/", list(0)).await.unwrap_err();
+    assert!(error.to_string().contains("does not fit into the member's memory"), "{error}");
+    assert_eq!(client.get("/", list(500)).await.unwrap().kvs().len(), 500);
+    member.expect_alive("list of the source").await;
+}
+
+#[tokio::test]
+async fn history_of_a_key_that_is_read_twice() {
+    let Some(member) = Limited::start("history").await else { return };
+    let mut client = member.client().await;
+    for version in 0..50 {
+        let value = format!("version {version}\n{}", "same\n".repeat(200_000));
+        client.put("key", value, None).await.unwrap();
+    }
+    let mut history = tokio::process::Command::new(orrery_testkit::orrery());
+    history.args(["history", "key", "--endpoints", &member.cluster.endpoint(0)]);
+    let text = String::from_utf8(history.output().await.unwrap().stdout).unwrap();
+    let lines = text.lines().map(str::trim).filter(|line| line.starts_with('+'));
+    let added = lines.filter_map(|line| line.split_once("version ")?.1.parse().ok());
+    assert_eq!(added.collect::<Vec<u32>>(), Vec::from_iter(0..50));
+}
+
+#[tokio::test]
+async fn large_deletions_in_a_row() {
+    let Some(member) = Limited::start("deletions").await else { return };
+    let client = member.client().await;
+    let (ranges, keys) = (8, 2000);
+    for first in (0..ranges * keys).step_by(100) {
+        let key = |i| format!("/{}/{i:05}{}", i / keys, "k".repeat(4000));
+        let puts = Vec::from_iter((first..first + 100).map(|i| TxnOp::put(key(i), "", None)));
+        client.kv_client().txn(Txn::new().and_then(puts)).await.unwrap();
+    }
+    for range in 0..ranges {
+        let all = Some(DeleteOptions::new().with_prefix());
+        let response = client.kv_client().delete(format!("/{range}/"), all).await.unwrap();
+        assert_eq!(response.deleted(), keys);
+    }
+    // It waits until RocksDB has the deletions.
+    client.maintenance_client().defragment().await.unwrap();
+    member.expect_alive("deletions").await;
+}
+
+#[tokio::test]
 async fn stalled_watchers() {
     let Some(member) = Limited::start("stalled").await else { return };
     let _synced = join_all((0..100).map(|_| member.watch(0))).await;
@@ -155,7 +265,7 @@ async fn restore_test() {
     // The first may have begun before the last write. Each takes a minute on a slow machine, and so
     // needs a deadline of its own.
     for _ in 0..2 {
-        member.cluster.wait_log_again(0, "backup restore test passed", 1).await;
+        member.cluster.wait_log_again(0, "backup restore test passed").await;
     }
     member.expect_alive("restore test").await;
 }

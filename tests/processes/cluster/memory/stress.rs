@@ -6,9 +6,9 @@
 
 mod burst;
 mod messages;
-mod transports;
+pub(super) mod transports;
 
-use std::{collections::BTreeMap, env, io, process, str::FromStr, time::Duration};
+use std::{collections::BTreeMap, env, io, iter, process, str::FromStr, thread, time::Duration};
 
 use etcd_client::{Client, ConnectOptions, LeaseClient, Permission, PutOptions};
 use futures::{StreamExt, future::join_all, stream};
@@ -68,17 +68,20 @@ async fn random_bursts() {
     let end = Instant::now() + Duration::from_secs(option("SECONDS", 1800));
     // On a thread of its own, so that the bursts do not delay it in this process.
     let endpoints = cluster.endpoints();
-    let light = tokio::task::spawn_blocking(move || {
+    let light = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(join_all(endpoints.iter().map(|endpoint| light_client(endpoint, end))))
     });
     let mut random = StdRng::seed_from_u64(option("SEED", 1));
-    let mut targets = Target::endless(&option("ONLY", String::new()), option("SEED", 1));
+    let mut targets = Target::endless(option("SEED", 1));
     let scale = option("SCALE", 1);
-    while Instant::now() < end {
+    let rounds = iter::repeat_with(|| {
         let draw = |target| Burst::draw(&mut random, target, scale);
-        let bursts = Vec::from_iter(targets.by_ref().take(MIXED_BURSTS).map(draw));
-        bursts.iter().for_each(|burst| println!("{burst}"));
+        Vec::from_iter(targets.by_ref().take(MIXED_BURSTS).map(draw))
+    });
+    let rounds = rounds.enumerate().skip(option("ROUND", 0));
+    for (round, bursts) in rounds.take_while(|_| Instant::now() < end) {
+        bursts.iter().for_each(|burst| println!("round {round}: {burst}"));
         join_all(bursts.iter().map(|burst| burst.run(&cluster, &logins))).await;
         assert!(groups.iter().all(|group| !group.has_killed()), "these bursts caused an OOM kill");
         let peak = |member| machine::peak_resident_bytes(cluster.pid(member)) >> 20;
@@ -86,7 +89,7 @@ async fn random_bursts() {
     }
 
     let mut outcomes = BTreeMap::<Result<(), String>, usize>::new();
-    for outcome in light.await.unwrap().concat() {
+    for outcome in light.join().unwrap().concat() {
         *outcomes.entry(outcome).or_default() += 1;
     }
     machine::announce(&format!("the light client's requests: {outcomes:?}"));

@@ -4,12 +4,13 @@
 
 use std::{
     io::{Read, Write},
+    mem,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
 use axum::{BoxError, body::Body, extract::Request, response::Response};
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{BufMut, BytesMut};
 use flate2::{Compression, read::MultiGzDecoder, write::GzEncoder};
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -67,19 +68,20 @@ impl Encoding {
         request.map(|body| Body::new(MapMessages::new(body, transform)))
     }
 
-    pub(super) fn compress(self, mut response: Response) -> Response {
+    /// Compresses the messages of `response`, which are charged to `memory` while they wait for it.
+    pub(super) fn compress(self, mut response: Response, memory: CallMemory) -> Response {
         // An error has its status in the headers, which count only if they also end the stream.
         if self == Encoding::Plain || response.body().is_end_stream() {
             return response;
         }
         response.headers_mut().insert(ENCODING.clone(), GZIP);
-        response.map(|body| Body::new(MapMessages::new(body, Transform::Compress)))
+        response.map(|body| Body::new(MapMessages::new(body, Transform::Compress(memory))))
     }
 }
 
 #[derive(Clone)]
 enum Transform {
-    Compress,
+    Compress(CallMemory),
     Decompress { limit: usize, expansion: usize, memory: CallMemory },
 }
 
@@ -87,17 +89,19 @@ impl Transform {
     /// Returns the transformed message with its prefix.
     async fn apply(self, flag: u8, message: Bytes) -> Result<Bytes, Status> {
         let bytes = message.len();
-        let is_compression = matches!(self, Transform::Compress);
+        let is_compression = matches!(self, Transform::Compress(_));
         let work = move || {
             let (flag, message) = match self {
-                Transform::Compress if !message.is_empty() => (COMPRESSED, gzip(&message).into()),
+                Transform::Compress(_) if !message.is_empty() => {
+                    (COMPRESSED, gzip(&message).into())
+                }
                 Transform::Decompress { limit, expansion, memory } if flag == COMPRESSED => {
                     // Until it is charged, there is one such output per thread of the pool.
                     let output = gunzip(&message, limit)?;
                     memory.expect(bytes + output.len() * (expansion + 1)).map_err(refused)?;
                     (0, output.into())
                 }
-                Transform::Compress | Transform::Decompress { .. } => (flag, message),
+                Transform::Compress(_) | Transform::Decompress { .. } => (flag, message),
             };
             let mut framed = BytesMut::with_capacity(PREFIX + message.len());
             framed.put_u8(flag);
@@ -131,6 +135,9 @@ fn gzip(message: &[u8]) -> Vec<u8> {
 /// A body that transforms each message and its flag byte.
 struct MapMessages {
     body: Body,
+    /// The rest of the last chunk of `body`.
+    chunk: Bytes,
+    /// The start of the current message. It is taken as a whole, so that an idle stream holds none.
     buffer: BytesMut,
     transform: Transform,
     /// The message that is being transformed.
@@ -144,6 +151,7 @@ impl MapMessages {
     fn new(body: Body, transform: Transform) -> MapMessages {
         MapMessages {
             body,
+            chunk: Bytes::new(),
             buffer: BytesMut::new(),
             transform,
             pending: None,
@@ -152,33 +160,54 @@ impl MapMessages {
         }
     }
 
-    /// Returns the next message, or `None` if not all of it has arrived.
+    /// Returns the next part of the output, or `None` if that needs another chunk.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        if let (Transform::Compress, None, 0) = (&self.transform, &self.pending, self.unchanged)
-            && let Some(&[_, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
-            && let length = u32::from_be_bytes(length) as usize
-            && length > orrery_memory::target() / MEMORY_DIVISOR
-        {
-            self.unchanged = PREFIX + length;
-        }
         if self.unchanged > 0 {
-            let part = self.buffer.split_to(self.unchanged.min(self.buffer.len())).freeze();
+            let part = self.take(self.unchanged);
             self.unchanged -= part.len();
             return Poll::Ready(Ok(Some(part).filter(|part| !part.is_empty())));
         }
-        if self.pending.is_none()
-            && let Some(&[flag, length @ ..]) = self.buffer.first_chunk::<PREFIX>()
-            && let length = u32::from_be_bytes(length) as usize
-            && self.buffer.len() - PREFIX >= length
-        {
-            self.buffer.advance(PREFIX);
-            let message = self.buffer.split_to(length).freeze();
-            self.pending = Some(Box::pin(self.transform.clone().apply(flag, message)));
+        if self.pending.is_none() {
+            self.fill_buffer(PREFIX);
+            let Some(&[flag, length @ ..]) = self.buffer.first_chunk::<PREFIX>() else {
+                return Poll::Ready(Ok(None));
+            };
+            let length = u32::from_be_bytes(length) as usize;
+            if matches!(self.transform, Transform::Compress(_))
+                && length > orrery_memory::target() / MEMORY_DIVISOR
+            {
+                self.unchanged = length;
+                return Poll::Ready(Ok(Some(mem::take(&mut self.buffer).freeze())));
+            }
+            if self.fill_buffer(PREFIX + length) {
+                let message = mem::take(&mut self.buffer).freeze().split_off(PREFIX);
+                self.pending = Some(Box::pin(self.transform.clone().apply(flag, message)));
+            }
         }
         let Some(pending) = &mut self.pending else { return Poll::Ready(Ok(None)) };
         let message = ready!(pending.as_mut().poll(cx));
         self.pending = None;
         Poll::Ready(message.map(Some))
+    }
+
+    /// Moves bytes from the chunk to the buffer, and returns whether that has reached `length`.
+    fn fill_buffer(&mut self, length: usize) -> bool {
+        let missing = length.saturating_sub(self.buffer.len());
+        let part = self.take(missing);
+        if !part.is_empty() {
+            self.buffer.reserve(missing);
+        }
+        self.buffer.extend_from_slice(&part);
+        self.buffer.len() >= length
+    }
+
+    /// Takes up to `bytes` of the chunk. An empty rest would keep its memory.
+    fn take(&mut self, bytes: usize) -> Bytes {
+        if bytes < self.chunk.len() {
+            self.chunk.split_to(bytes)
+        } else {
+            mem::take(&mut self.chunk)
+        }
     }
 }
 
@@ -201,7 +230,12 @@ impl HttpBody for MapMessages {
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.buffer.extend_from_slice(&data),
+                    Ok(data) => {
+                        self.chunk = match &self.transform {
+                            Transform::Compress(memory) => memory.unsent(data),
+                            Transform::Decompress { .. } => data,
+                        }
+                    }
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
@@ -280,7 +314,8 @@ mod tests {
     #[tokio::test]
     async fn compresses_non_empty_responses() {
         let plain = [framed(0, b"answer"), framed(0, b"")].concat();
-        let response = Encoding::Gzip.compress(Response::new(chunked(&plain, 3)));
+        let memory = CallMemory::unopened(&crate::memory::tests::share());
+        let response = Encoding::Gzip.compress(Response::new(chunked(&plain, 3)), memory);
         assert_eq!(response.headers()[&ENCODING], "gzip");
         let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
         assert_eq!(bytes, [framed(COMPRESSED, &gzip(b"answer")), framed(0, b"")].concat());

@@ -158,6 +158,7 @@ fn read(
         memory.hold(2 * kvs.iter().map(mvcc::size_in_memory).sum::<usize>())?;
         return Ok((RangeResponse { kvs, ..pages.summary() }, None));
     }
+    memory.make_long()?;
     let mut keys =
         PagedKeys { cached: VecDeque::new(), rest: None, count: 0, bytes: 0, page_bytes: 0 };
     loop {

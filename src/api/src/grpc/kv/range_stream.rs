@@ -47,6 +47,9 @@ impl Chunks {
         let keys = Vec::new().into_iter().peekable();
         let chunks = Chunks { pages, keys, memory: memory.call().clone(), needed_bytes: 0 };
         let chunks = chunks.load_page(view)?;
+        if !chunks.pages.is_done() {
+            memory.make_long()?;
+        }
         memory.hold(chunks.needed_bytes)?;
         Ok(chunks)
     }

@@ -71,11 +71,21 @@ impl ReadMemory {
         self.borrow(0)
     }
 
+    /// Asks to keep the memory while the response is sent in pages.
+    pub(super) fn make_long(&mut self) -> Result<(), mvcc::Error> {
+        self.call.make_long();
+        self.reserve(self.call.reserved())
+    }
+
     /// Asks for `bytes` more, for the next step of the read.
     pub(super) fn borrow(&mut self, bytes: usize) -> Result<(), mvcc::Error> {
         // The working memory also covers the first page of the response.
         let total = self.held_bytes.max(self.working_bytes) + bytes;
-        if total > self.call.reserved() && self.call.try_reserve(total).is_err() {
+        if total > self.call.reserved() { self.reserve(total) } else { Ok(()) }
+    }
+
+    fn reserve(&mut self, total: usize) -> Result<(), mvcc::Error> {
+        if self.call.try_reserve(total).is_err() {
             self.refused_bytes = Some(total);
             return Err(mvcc::Error::TOO_LARGE);
         }

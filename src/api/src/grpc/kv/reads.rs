@@ -42,7 +42,7 @@ impl Kv {
         validate::range(&range)?;
         if self.router.side(&range)? == Side::Source {
             // Boxed, here and below, because the future is large and rarely needed.
-            return Box::pin(self.source_range(&creds, range)).await;
+            return Box::pin(self.source_range(&creds, memory, range)).await;
         }
         let span = spans::for_range("range", &range);
         let read = pin!(self.read(&creds, &memory, range, &required, large_response::read_range));
@@ -63,7 +63,7 @@ impl Kv {
         let range = request.into_inner();
         validate::range_stream(&range)?;
         if self.router.side(&range)? == Side::Source {
-            return Box::pin(self.source_range_stream(&creds, range)).await;
+            return Box::pin(self.source_range_stream(&creds, memory, range)).await;
         }
         let span = spans::for_range("range_streaming", &range);
         let read = self.read(&creds, &memory, range, &required, Chunks::begin).instrument(span);
@@ -87,7 +87,7 @@ impl Kv {
         let memory = CallMemory::of(request.extensions());
         let txn = request.into_inner();
         if self.router.side(&txn)? == Side::Source {
-            return Box::pin(self.source_txn(&creds, txn)).await;
+            return Box::pin(self.source_txn(&creds, memory, txn)).await;
         }
         let span = spans::for_read_only_txn(&txn);
         let (mut read, meta) =

@@ -1,7 +1,13 @@
-//! Checks the memory that applying a write takes, before it is proposed. Apply cannot wait or
-//! refuse: it builds the response as a whole, and on every member it lists the keys to delete.
+//! Checks the memory and time that applying a write takes, before it is proposed. Apply cannot wait
+//! or refuse: it builds the response as a whole, and on every member it lists the keys to delete.
+
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout,
+};
 use tonic::Status;
 
 use super::{
@@ -11,9 +17,10 @@ use super::{
 use crate::{grpc::refused, memory::CallMemory};
 use orrery_memory::{Refusal, limits};
 use orrery_proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest,
+    request_op::Request,
 };
-use orrery_requests::Freshness;
+use orrery_requests::{Error, Freshness};
 use orrery_state_machine::View;
 use orrery_tables::mvcc;
 use orrery_types::KeyRange;
@@ -24,6 +31,18 @@ const POINT_READS_MAX: usize = 3;
 /// The cost of deleting all keys of a store is at most this many times its size.
 const DELETION_FACTOR: usize = 4;
 
+/// The scans of all unapplied writes of this member may take this many milliseconds. Apply works
+/// through a batch of them without a break, and a long one would count as a stalled disk.
+const SCAN_MILLIS_MAX: u32 = 100;
+
+/// Time for which a write waits for its part of that.
+const SCAN_WAIT_MAX: Duration = Duration::from_secs(5);
+
+static SCAN_MILLIS: Semaphore = Semaphore::const_new(SCAN_MILLIS_MAX as usize);
+
+/// The time that a write's scans take. It must be kept until the write is applied.
+pub(super) type ScanTime = Option<SemaphorePermit<'static>>;
+
 /// What a write may return and delete, in either branch.
 #[derive(Default)]
 pub(super) struct WriteCost {
@@ -32,12 +51,15 @@ pub(super) struct WriteCost {
     puts: Vec<(Bytes, usize)>,
     /// Deletions of more than one key.
     deletions: Vec<KeyRange>,
+    /// Comparisons of more than one key.
+    compares: Vec<Compare>,
 }
 
-/// The bytes that a write takes in the current state.
+/// The bytes and the time that a write takes in the current state.
 struct Measured {
     response: usize,
     deletion: usize,
+    time: Duration,
 }
 
 impl WriteCost {
@@ -60,6 +82,7 @@ impl WriteCost {
     }
 
     fn add_txn(&mut self, txn: &TxnRequest) {
+        self.compares.extend(txn.compare.iter().filter(|it| !it.range_end.is_empty()).cloned());
         for request in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
             match request {
                 Request::RequestRange(range) if range.count_only => {}
@@ -88,8 +111,7 @@ impl WriteCost {
         self.reads.extend(is_read.then(range));
     }
 
-    /// Returns the number of keys that the reads hold at most. A sort holds the whole range unless
-    /// it has a limit, and then little more than that.
+    /// Returns the number of keys that the reads return at most, or `usize::MAX` if one has no limit.
     fn keys_max(&self) -> usize {
         let keys = |read: &RangeRequest| match usize::try_from(read.limit) {
             _ if read.range_end.is_empty() => 1,
@@ -99,10 +121,15 @@ impl WriteCost {
         self.reads.iter().map(keys).fold(0, usize::saturating_add)
     }
 
+    /// Returns whether the write works through ranges that it does not return.
+    fn has_other_scans(&self) -> bool {
+        !self.deletions.is_empty() || !self.compares.is_empty()
+    }
+
     fn read_kind(&self) -> ReadKind {
         if self.reads.iter().any(|read| read.limit > 0 && large_response::sorts_by_value(read)) {
             ReadKind::SortByValue
-        } else if self.deletions.is_empty()
+        } else if !self.has_other_scans()
             && self.reads.len() <= POINT_READS_MAX
             && self.reads.iter().all(|read| read.range_end.is_empty())
         {
@@ -114,7 +141,7 @@ impl WriteCost {
 
     /// Stops counting beyond what any call may hold.
     fn measure(&self, state: &View, memory: &mut ReadMemory) -> Result<Measured, mvcc::Error> {
-        let view = state.keys();
+        let (view, start) = (state.keys(), Instant::now());
         let limit = memory.share().account().call_bytes_max() / 2;
         let mut response = 0;
         for read in &self.reads {
@@ -145,30 +172,42 @@ impl WriteCost {
             deletion +=
                 view.deletion_bytes(range, limits::deletion_bytes().saturating_sub(deletion))?;
         }
-        Ok(Measured { response, deletion })
+        let compares = TxnRequest { compare: self.compares.clone(), ..TxnRequest::default() };
+        view.txn_with(&compares, &mut |_| Ok(RangeResponse::default()))?;
+        Ok(Measured { response, deletion, time: start.elapsed() })
     }
 }
 
 impl Kv {
     /// Reserves memory for the results of a write and their encoding, and for its deletions.
-    pub(super) async fn reserve(&self, memory: &CallMemory, cost: WriteCost) -> Result<(), Status> {
+    pub(super) async fn reserve(
+        &self,
+        memory: &CallMemory,
+        cost: WriteCost,
+    ) -> Result<ScanTime, Status> {
         // Assuming the largest values costs less than reading them.
         let largest = cost.keys_max().saturating_mul(2 * self.settings.max_request_bytes);
-        if cost.deletions.is_empty() && reserve_if_plenty(memory, largest) {
-            return Ok(());
+        if !cost.has_other_scans() && reserve_if_plenty(memory, largest) {
+            return Ok(None);
         }
         Box::pin(self.reserve_measured(memory, cost)).await
     }
 
-    async fn reserve_measured(&self, memory: &CallMemory, cost: WriteCost) -> Result<(), Status> {
+    async fn reserve_measured(
+        &self,
+        memory: &CallMemory,
+        cost: WriteCost,
+    ) -> Result<ScanTime, Status> {
         let view = self.reader.view(Freshness::Any).await?;
         let kind = cost.read_kind();
         if kind != ReadKind::SingleKeys {
             let stored = view.keys().snapshot().store_bytes() as usize;
             let stored = stored + cost.puts.iter().map(|put| put.1).sum::<usize>();
-            let copies = 2 * cost.reads.len() + DELETION_FACTOR * cost.deletions.len().min(1);
+            let copies = 2 * cost.reads.len()
+                + cost.compares.len()
+                + DELETION_FACTOR * cost.deletions.len().min(1);
             if reserve_if_plenty(memory, stored.saturating_mul(copies)) {
-                return Ok(());
+                return Ok(None);
             }
         }
         // Metered like any read, so that a rejected request is charged for its scan.
@@ -179,12 +218,41 @@ impl Kv {
             return Err(refused(Refusal::TooMuch { what, bytes: limits::deletion_bytes() }));
         }
         memory.reserve_at_most(0);
-        memory.reserve(2 * measured.response + measured.deletion).await.map_err(refused)
+        // The time of a point read is that of a cache miss, which it has just saved apply.
+        let time =
+            if kind == ReadKind::SingleKeys { None } else { wait_to_scan(measured.time).await? };
+        memory.reserve(2 * measured.response + measured.deletion).await.map_err(refused)?;
+        Ok(time)
     }
+}
+
+/// Waits until apply can take a write whose scans take `time`.
+async fn wait_to_scan(time: Duration) -> Result<ScanTime, Error> {
+    let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX).min(SCAN_MILLIS_MAX);
+    if millis == 0 {
+        return Ok(None);
+    }
+    let permit = timeout(SCAN_WAIT_MAX, SCAN_MILLIS.acquire_many(millis)).await;
+    permit.map(Result::ok).map_err(|_| Error::TooManyRequests)
 }
 
 /// Reserves an estimate that is far too high, if no other call can miss that memory.
 fn reserve_if_plenty(memory: &CallMemory, bytes: usize) -> bool {
     bytes == 0
         || memory.share().account().has_plenty_for(bytes) && memory.try_reserve(bytes).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn long_scans_wait_for_each_other_and_short_ones_do_not() {
+        let scan = |micros| wait_to_scan(Duration::from_micros(micros));
+        let longest = scan(3_000_000).await.unwrap();
+        assert!(scan(900).await.unwrap().is_none());
+        assert!(matches!(scan(1000).await, Err(Error::TooManyRequests)));
+        drop(longest);
+        let _both = (scan(50_000).await.unwrap(), scan(50_000).await.unwrap());
+    }
 }

@@ -71,9 +71,9 @@ enum Login {
 }
 
 impl Target {
-    /// Returns all targets whose path contains `only`, again and again in a new order. Those of
-    /// keys and watches come several times in each round, because they have the most variants.
-    pub(super) fn endless(only: &str, seed: u64) -> impl Iterator<Item = Target> + use<> {
+    /// Returns all targets, again and again in a new order. Those of keys and watches come several
+    /// times in each order, because they have the most variants.
+    pub(super) fn endless(seed: u64) -> impl Iterator<Item = Target> {
         let pool = DescriptorPool::decode(orrery_proto::CLIENT_API).unwrap();
         let mut all = Vec::new();
         for method::Method { service, name, .. } in method::ALL {
@@ -101,8 +101,6 @@ impl Target {
             is_stream: false,
             is_for_root: true,
         }));
-        all.retain(|target| target.path.contains(only));
-        assert!(!all.is_empty(), "no path contains {only}");
         let mut random = StdRng::seed_from_u64(seed);
         iter::repeat(()).flat_map(move |()| {
             all.shuffle(&mut random);
@@ -154,7 +152,9 @@ impl Burst {
             path,
             member: random.random_range(0..3),
             protocol,
-            reader: *[Reader::Fast, Reader::Slow, Reader::Stalled].choose(random).unwrap(),
+            reader: *[Reader::Fast, Reader::Slow, Reader::Stalled, Reader::Frozen]
+                .choose(random)
+                .unwrap(),
             login,
             connections,
             calls: calls / connections,

@@ -12,11 +12,16 @@ use tokio::{
     time::sleep,
 };
 use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest};
+use tokio_util::io::{ReaderStream, StreamReader};
 
 use orrery_web::gateway::json::Json;
 
 /// Any failure of a connection is a permitted answer to a burst.
 type Outcome = Result<(), Box<dyn Error>>;
+
+/// The preface of HTTP/2, and empty settings.
+pub(in super::super) const HTTP2_START: &[u8] =
+    b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// Size of the pieces in which a body is sent, so that this process holds no copies of it.
 const PIECE_BYTES: usize = 16 << 10;
@@ -36,6 +41,8 @@ pub(super) enum Reader {
     Fast,
     Slow,
     Stalled,
+    /// Does not even read the control frames of HTTP/2.
+    Frozen,
 }
 
 /// What each connection of a burst does.
@@ -85,7 +92,7 @@ impl Reader {
         match self {
             Reader::Fast => {}
             Reader::Slow => sleep(Duration::from_millis(200)).await,
-            Reader::Stalled => pending().await,
+            Reader::Stalled | Reader::Frozen => pending().await,
         }
     }
 }
@@ -95,6 +102,9 @@ pub(super) async fn run(exchange: &Exchange<'_>, number: usize) {
     let Ok(socket) = TcpStream::connect(exchange.address).await else { return };
     let request = &exchange.requests[number % exchange.requests.len()];
     let _ = match exchange.protocol {
+        Protocol::Http2 if exchange.is_unfinished && request.is_empty() => {
+            send_unfinished_headers(socket).await
+        }
         Protocol::Grpc | Protocol::Gzip | Protocol::Http2 => http2(exchange, socket, number).await,
         Protocol::Http1 => http1(exchange, socket, request).await,
         Protocol::WebSocket => Box::pin(websocket(exchange, socket, request)).await,
@@ -105,13 +115,31 @@ async fn http2(exchange: &Exchange<'_>, socket: TcpStream, number: usize) -> Out
     // What a stalled client's windows admit stays in this process.
     let mut builder = h2::client::Builder::new();
     builder.initial_window_size(16 << 10).initial_connection_window_size(1 << 20);
-    let (client, connection) = builder.handshake(socket).await?;
+    let (input, output) = socket.into_split();
+    // The first read has the server's settings.
+    let reads = if exchange.reader == Reader::Frozen { 1 } else { usize::MAX };
+    let input = ReaderStream::with_capacity(input, PIECE_BYTES).take(reads);
+    let input = StreamReader::new(input.chain(stream::pending()));
+    let (client, connection) = builder.handshake(tokio::io::join(input, output)).await?;
     let requests = exchange.requests.iter().cycle().skip(number).take(exchange.calls);
     let call = async |request| drop(http2_call(exchange, client.clone(), request).await);
     tokio::select! {
         ended = connection => Ok(ended?),
         () = stream::iter(requests).for_each_concurrent(None, call) => Ok(()),
     }
+}
+
+/// Sends 1.5 MiB of an HTTP/2 header block, and keeps the connection open.
+pub(in super::super) async fn send_unfinished_headers(mut socket: TcpStream) -> Outcome {
+    const HEADERS: u8 = 1;
+    const CONTINUATION: u8 = 9;
+    socket.write_all(HTTP2_START).await?;
+    for kind in [HEADERS].into_iter().chain([CONTINUATION; 95]) {
+        // 16 KiB on stream 1.
+        socket.write_all(&[0, 0x40, 0, kind, 0, 0, 0, 0, 1]).await?;
+        socket.write_all(&[b'h'; 16 << 10]).await?;
+    }
+    pending().await
 }
 
 async fn http2_call(
