@@ -162,7 +162,7 @@ impl Account {
 
     /// Returns whether heavy connections are turned away.
     pub(crate) fn is_crowded(&self) -> bool {
-        !self.fits(0, self.size() / 4 * 3)
+        !self.fits(0, self.heavy_ceiling())
     }
 
     /// Checks that a response which takes as long as its client likes may get `bytes` more.
@@ -170,11 +170,7 @@ impl Account {
     /// # Errors
     /// Fails if that would leave too little for short calls.
     pub fn check_long_response(&self, bytes: usize) -> Result<(), Refusal> {
-        if self.fits(bytes, self.size() / 4 * 3) {
-            return Ok(());
-        }
-        self.note_shortage();
-        Err(Refusal::Busy)
+        self.check_fits(bytes, self.heavy_ceiling())
     }
 
     /// Records that a client waits, or is turned away, because the account is full.
@@ -217,7 +213,7 @@ impl Account {
         let ceiling = match class {
             Class::Call if held <= LIGHT_BYTES => size / 16 * 15,
             Class::Call if held <= size / 20 => size / 8 * 7,
-            Class::Call if held <= size / 2 || held - total <= size / 20 => size / 4 * 3,
+            Class::Call if held <= size / 2 || held - total <= size / 20 => self.heavy_ceiling(),
             Class::Call => return Err(Refusal::Busy),
             Class::Lasting if held > size / 4 => {
                 let what = "streams and watchers on this connection";
@@ -247,7 +243,20 @@ impl Account {
                 return within(of_class <= max && self.fits(added, size / 2));
             }
         };
-        within(self.fits(added, ceiling)).inspect_err(|_| self.note_shortage())
+        self.check_fits(added, ceiling)
+    }
+
+    /// Returns the bytes up to which heavy connections and long responses are admitted.
+    fn heavy_ceiling(&self) -> usize {
+        self.size() / 4 * 3
+    }
+
+    fn check_fits(&self, added: usize, ceiling: usize) -> Result<(), Refusal> {
+        if self.fits(added, ceiling) {
+            return Ok(());
+        }
+        self.note_shortage();
+        Err(Refusal::Busy)
     }
 
     /// Returns whether the account would hold at most `ceiling` bytes with `added` more.

@@ -24,6 +24,8 @@ pub enum EtcdError {
     QuotaExceeded,
     /// A request or response exceeds a limit of the server or of gRPC.
     TooLarge,
+    /// A request or response exceeds what one call may take of an Orrery member's memory.
+    TooLargeForMemory,
 }
 
 /// The Go packages with whose names a message may start. They differ between versions.
@@ -51,6 +53,7 @@ const MESSAGES: &[(&str, EtcdError)] = &[
     ("received message larger than max", EtcdError::TooLarge),
     ("received message after decompression larger than max", EtcdError::TooLarge),
     ("trying to send message larger than max", EtcdError::TooLarge),
+    ("the request or its response does not fit", EtcdError::TooLargeForMemory),
     // tonic's limits.
     ("Error, decoded message length too large", EtcdError::TooLarge),
     ("Error, encoded message length too large", EtcdError::TooLarge),

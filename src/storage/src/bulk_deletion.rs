@@ -22,16 +22,18 @@ impl KeyList {
     /// Returns the memory that deleting `key` takes, in bytes. Besides this list, both RocksDB's
     /// write batch and its memtable hold two rows, and a third if the key has a `lease`.
     pub fn bytes_for(key: &[u8], lease: Option<LeaseId>) -> usize {
-        if lease.is_some() { 256 + 7 * key.len() } else { 160 + 5 * key.len() }
+        KeyList::bytes_for_len(key.len(), lease.is_some())
+    }
+
+    fn bytes_for_len(len: usize, has_lease: bool) -> usize {
+        if has_lease { 256 + 7 * len } else { 160 + 5 * len }
     }
 
     /// Returns about the sum of [`KeyList::bytes_for`] over all keys.
     pub(super) fn deletion_bytes(&self) -> usize {
-        let Some(key_bytes) = self.bytes.len().checked_div(self.len()) else { return 0 };
-        let average = &self.bytes[..key_bytes];
-        let lease = self.leases.first().map(|(lease, _)| *lease);
-        (self.len() - self.leases.len()) * KeyList::bytes_for(average, None)
-            + self.leases.len() * KeyList::bytes_for(average, lease)
+        let average = self.bytes.len().checked_div(self.len()).unwrap_or(0);
+        (self.len() - self.leases.len()) * KeyList::bytes_for_len(average, false)
+            + self.leases.len() * KeyList::bytes_for_len(average, true)
     }
 
     /// Appends a key, which must be greater than the previous one.

@@ -121,8 +121,7 @@ impl DbStats<'_> {
     pub(super) fn key_index_bytes(self) -> usize {
         let text = self.db.property_value(properties::AGGREGATED_TABLE_PROPERTIES);
         let text = text.ok().flatten().unwrap_or_default();
-        let size = text.split(';').find(|field| field.trim().starts_with("index block size"));
-        size.and_then(|field| field.rsplit_once('=')?.1.trim().parse().ok()).unwrap_or(usize::MAX)
+        property(&text, "index block size").try_into().unwrap_or(usize::MAX)
     }
 
     fn file_stats(self) -> RowStats {
@@ -229,14 +228,16 @@ impl BatchSize {
     }
 }
 
-/// Parses RocksDB's `name=value; name=value; …` format. Missing fields count as 0, since sizes are
-/// only estimates and there is no better source.
+/// Returns a field of RocksDB's `name=value; name (detail)=value; …` format. A missing one counts as
+/// 0, since sizes are only estimates and there is no better source.
+fn property(properties: &str, name: &str) -> u64 {
+    let mut fields = properties.split(';').filter_map(|field| field.rsplit_once('='));
+    let field = fields.find(|(key, _)| key.split('(').next().map(str::trim) == Some(name));
+    field.and_then(|(_, value)| value.trim().parse().ok()).unwrap_or(0)
+}
+
 fn parse(properties: &str) -> RowStats {
-    let field = |name: &str| {
-        let mut fields = properties.split(';').filter_map(|field| field.split_once('='));
-        let value = fields.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim());
-        value.and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
-    };
+    let field = |name| property(properties, name);
     let rows = field("# entries");
     let deletions = field("# deletions").min(rows);
     // RocksDB appends an 8-byte internal trailer to each key.
@@ -258,7 +259,8 @@ mod tests {
     fn parses_table_properties() {
         let text = "# data blocks=2; # entries=10; # deletions=4; # merge operands=0; \
                     raw key size=280; raw average key size=28.000000; raw value size=1000; \
-                    data block size=900";
+                    data block size=900; index block size (user-key? 1, delta-value? 1)=70";
+        assert_eq!(property(text, "index block size"), 70);
         assert_eq!(parse(text), RowStats { rows: 10, deletions: 4, bytes: 1120 });
         assert_eq!(parse(""), RowStats::default());
     }

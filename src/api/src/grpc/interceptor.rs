@@ -118,9 +118,8 @@ impl Interceptor {
             Ok(encoding) => encoding,
             Err(err) => return call.respond(Status::from(err).into_http(), None),
         };
-        let memory = CallMemory::of(request.extensions());
-        let handler =
-            async { encoding.compress(self.serve(index, encoding, request, next).await, memory) };
+        let compress = encoding.compressor(&request);
+        let handler = async { compress(self.serve(index, encoding, request, next).await) };
         let response = or_abort(method, &mut abort, handler).await;
         // A unary response is never aborted once it has started.
         call.respond(response, abort.filter(|_| method.kind.is_stream()))

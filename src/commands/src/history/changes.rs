@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use prost::Message;
-use tonic::Code;
 
 use super::reader::State;
 use orrery_cli::{
@@ -147,8 +146,5 @@ impl<'a> Reader<'a> {
 
 /// Returns whether a page is too large for this command, or for the member's memory.
 fn is_too_large(status: &tonic::Status) -> bool {
-    match status.code() {
-        Code::OutOfRange => EtcdError::of(status) == Some(EtcdError::TooLarge),
-        code => code == Code::ResourceExhausted && status.message().contains("select fewer keys"),
-    }
+    matches!(EtcdError::of(status), Some(EtcdError::TooLarge | EtcdError::TooLargeForMemory))
 }

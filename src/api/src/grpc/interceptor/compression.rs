@@ -68,14 +68,18 @@ impl Encoding {
         request.map(|body| Body::new(MapMessages::new(body, transform)))
     }
 
-    /// Compresses the messages of `response`, which are charged to `memory` while they wait for it.
-    pub(super) fn compress(self, mut response: Response, memory: CallMemory) -> Response {
-        // An error has its status in the headers, which count only if they also end the stream.
-        if self == Encoding::Plain || response.body().is_end_stream() {
-            return response;
+    /// Returns a function that compresses the messages of the response to `request`. They are
+    /// charged to its call while they wait for that.
+    pub(super) fn compressor(self, request: &Request) -> impl FnOnce(Response) -> Response + use<> {
+        let memory = (self != Encoding::Plain).then(|| CallMemory::of(request.extensions()));
+        |mut response| {
+            // An error has its status in the headers, which count only if they also end the stream.
+            let Some(memory) = memory.filter(|_| !response.body().is_end_stream()) else {
+                return response;
+            };
+            response.headers_mut().insert(ENCODING.clone(), GZIP);
+            response.map(|body| Body::new(MapMessages::new(body, Transform::Compress(memory))))
         }
-        response.headers_mut().insert(ENCODING.clone(), GZIP);
-        response.map(|body| Body::new(MapMessages::new(body, Transform::Compress(memory))))
     }
 }
 
@@ -314,8 +318,8 @@ mod tests {
     #[tokio::test]
     async fn compresses_non_empty_responses() {
         let plain = [framed(0, b"answer"), framed(0, b"")].concat();
-        let memory = CallMemory::unopened(&crate::memory::tests::share());
-        let response = Encoding::Gzip.compress(Response::new(chunked(&plain, 3)), memory);
+        let compress = Encoding::Gzip.compressor(&Request::default());
+        let response = compress(Response::new(chunked(&plain, 3)));
         assert_eq!(response.headers()[&ENCODING], "gzip");
         let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
         assert_eq!(bytes, [framed(COMPRESSED, &gzip(b"answer")), framed(0, b"")].concat());

@@ -9,6 +9,7 @@ use crate::{
     memory::CallMemory,
 };
 use orrery_memory::Share;
+use orrery_proto::etcdserverpb::RangeRequest;
 use orrery_state_machine::View;
 use orrery_tables::mvcc;
 
@@ -24,6 +25,22 @@ pub(super) enum ReadKind {
     SingleKeys,
     Scan,
     SortByValue,
+}
+
+impl ReadKind {
+    /// Returns the kind of a request with `ranges`. `is_short` says that they are a few single keys.
+    pub(super) fn of<'a>(
+        is_short: bool,
+        ranges: impl IntoIterator<Item = &'a RangeRequest>,
+    ) -> ReadKind {
+        if is_short {
+            ReadKind::SingleKeys
+        } else if ranges.into_iter().any(large_response::sorts_by_value) {
+            ReadKind::SortByValue
+        } else {
+            ReadKind::Scan
+        }
+    }
 }
 
 /// Executes a request of type `Q`. Fails with [`mvcc::Error::TOO_LARGE`] if it gets no memory.

@@ -136,13 +136,7 @@ impl Kv {
         // Check again: catching up may have revealed a prefix migration.
         self.router.check_local(&range)?;
         self.calls.admission.check(creds, &view, |authz| authz.range(&range)).await?;
-        let kind = if range.range_end.is_empty() {
-            ReadKind::SingleKeys
-        } else if large_response::sorts_by_value(&range) {
-            ReadKind::SortByValue
-        } else {
-            ReadKind::Scan
-        };
+        let kind = ReadKind::of(range.range_end.is_empty(), [&range]);
         let start = Instant::now();
         let read = pin!(self.run_read(memory, kind, (view, range), read));
         let read = observe(read, |read| {
@@ -177,13 +171,7 @@ impl Kv {
         let meta = ReadMetadata { revision: view.keys().revision(), staleness };
         self.router.check_local(&txn)?;
         self.calls.admission.check(creds, &view, |authz| authz.txn(&txn)).await?;
-        let kind = if read_only::is_short(&txn) {
-            ReadKind::SingleKeys
-        } else if read_only::ranges(&txn).any(large_response::sorts_by_value) {
-            ReadKind::SortByValue
-        } else {
-            ReadKind::Scan
-        };
+        let kind = ReadKind::of(read_only::is_short(&txn), read_only::ranges(&txn));
         let read = self.run_read(memory, kind, (view, txn), large_response::read_txn).await;
         read.map(|read| (read, meta))
     }

@@ -127,16 +127,11 @@ impl WriteCost {
     }
 
     fn read_kind(&self) -> ReadKind {
-        if self.reads.iter().any(|read| read.limit > 0 && large_response::sorts_by_value(read)) {
-            ReadKind::SortByValue
-        } else if !self.has_other_scans()
+        let is_short = !self.has_other_scans()
             && self.reads.len() <= POINT_READS_MAX
-            && self.reads.iter().all(|read| read.range_end.is_empty())
-        {
-            ReadKind::SingleKeys
-        } else {
-            ReadKind::Scan
-        }
+            && self.reads.iter().all(|read| read.range_end.is_empty());
+        // Only reads with a limit are measured in their order.
+        ReadKind::of(is_short, self.reads.iter().filter(|read| read.limit > 0))
     }
 
     /// Stops counting beyond what any call may hold.
