@@ -52,6 +52,7 @@ const CORE_PROCESS_TESTS: &[&str] = &[
     "cluster::data_dir::",
     "cluster::first_start::",
     "cluster::kills::",
+    "cluster::leases::streams_that_are_not_read_block_no_renewal",
     "cluster::limits::",
     "cluster::membership::member_api_matches_etcd",
     "cluster::membership::move_leader_transfers_leadership",

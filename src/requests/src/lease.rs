@@ -15,6 +15,7 @@ use crate::{
         leader_client::{LeaderClient, LeaderError, LeaderRetry},
         request::PeerRequest,
     },
+    queue::{enqueue, independently},
     read::{Freshness, Reader, coalesce},
     redirect::or_redirect,
 };
@@ -80,14 +81,10 @@ impl Leases {
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         let deadline = self.deadline();
         let (tx, rx) = oneshot::channel();
-        let batched = async {
-            self.queue.send((id, tx)).await.ok()?;
-            rx.await.ok()
-        };
-        let ttl = match timeout_at(deadline, batched).await.map_err(|_| Error::Timeout)? {
-            Some(ttl) => ttl,
-            // Boxed because the future is large and rarely needed.
-            None => Box::pin(self.renew_single(id, deadline)).await?,
+        enqueue(&self.queue, (id, tx), deadline).await?;
+        let ttl = match timeout_at(deadline, rx).await.map_err(|_| Error::Timeout)? {
+            Ok(ttl) => ttl,
+            Err(_) => independently(self.clone().renew_single(id, deadline)).await?,
         };
         Ok((ttl > 0).then_some(ttl))
     }
@@ -122,7 +119,7 @@ impl Leases {
     }
 
     /// Renews one lease outside a batch. Returns the granted TTL, or 0 if it does not exist.
-    async fn renew_single(&self, id: LeaseId, deadline: Instant) -> Result<i64, Error> {
+    async fn renew_single(self, id: LeaseId, deadline: Instant) -> Result<i64, Error> {
         let slot = timeout_at(deadline, self.single_renewals.acquire()).await;
         let _slot = slot.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
         Ok(self.call(LeaseRenew { id: id.get() }, deadline).await?.ttl)

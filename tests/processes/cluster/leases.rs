@@ -1,10 +1,12 @@
-//! Tests of lease visibility across members, and of mass expiry.
+//! Tests of lease visibility across members, of renewals beside a stalled client, and of mass expiry.
 
 use std::time::{Duration, Instant};
 
 use etcd_client::{GetOptions, PutOptions};
-use futures::future::join_all;
+use futures::{StreamExt, future::join_all, stream};
+use tonic::transport::Endpoint;
 
+use orrery_proto::etcdserverpb::{LeaseKeepAliveRequest, lease_client::LeaseClient};
 use orrery_testkit::{
     machine::announce,
     members::{Cluster, Setup},
@@ -21,6 +23,26 @@ async fn granted_lease_is_visible_on_all_members() {
 #[ignore = "long"]
 async fn many_leases_are_visible_on_all_members() {
     check_grants_visible(300).await;
+}
+
+#[tokio::test]
+async fn streams_that_are_not_read_block_no_renewal() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    let lease = client.lease_grant(600, None).await.unwrap().id();
+    let endpoint = Endpoint::from_shared(cluster.endpoint(0)).unwrap();
+    let stalled = endpoint.initial_stream_window_size(1).connect().await.unwrap();
+    let open = async |_| {
+        let renewals = stream::iter(1..5000).map(|id| LeaseKeepAliveRequest { id });
+        let mut client = LeaseClient::new(stalled.clone());
+        client.lease_keep_alive(renewals.chain(stream::pending())).await.unwrap()
+    };
+    let _streams = join_all((0..40).map(open)).await;
+    let (mut requests, mut responses) = client.lease_keep_alive(lease).await.unwrap();
+    for _ in 0..200 {
+        requests.keep_alive().await.unwrap();
+        assert_eq!(responses.message().await.unwrap().unwrap().ttl(), 600);
+    }
 }
 
 async fn check_grants_visible(rounds: usize) {
