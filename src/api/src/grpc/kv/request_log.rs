@@ -20,6 +20,11 @@ use orrery_proto::etcdserverpb::{
 use orrery_settings::Settings;
 use orrery_tables::mvcc::txn::is_read_only;
 
+/// What a line shows of a key, and of a transaction. A few compressed bytes could otherwise cause
+/// a line of megabytes.
+const KEY_BYTES_MAX: usize = 512;
+const TXN_BYTES_MAX: usize = 8 << 10;
+
 /// A request of the KV service, which is logged with its contents and the size of its response.
 pub(super) trait KvRequest: Clone {
     const METHOD: &'static str;
@@ -174,8 +179,10 @@ struct ProtoText(String);
 
 impl ProtoText {
     fn bytes(mut self, name: &str, bytes: &[u8]) -> ProtoText {
+        let (shown, rest) = bytes.split_at(bytes.len().min(KEY_BYTES_MAX));
         if !bytes.is_empty() {
-            let _ = write!(self.0, "{name}:\"{}\" ", bytes.escape_ascii());
+            let cut = if rest.is_empty() { "" } else { "..." };
+            let _ = write!(self.0, "{name}:\"{}\"{cut} ", shown.escape_ascii());
         }
         self
     }
@@ -248,7 +255,13 @@ fn txn_text(txn: &TxnRequest) -> String {
     let branch = |operations: &[RequestOp]| {
         operations.iter().map(operation_text).collect::<Vec<_>>().join(" ")
     };
-    format!("{compares}success:<{}> failure:<{}>", branch(&txn.success), branch(&txn.failure))
+    let mut text =
+        format!("{compares}success:<{}> failure:<{}>", branch(&txn.success), branch(&txn.failure));
+    // The text is ASCII.
+    if text.len() > TXN_BYTES_MAX {
+        text.replace_range(TXN_BYTES_MAX.., "...");
+    }
+    text
 }
 
 fn operation_text(operation: &RequestOp) -> String {

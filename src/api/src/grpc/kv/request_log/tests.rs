@@ -4,6 +4,15 @@ use super::*;
 use orrery_proto::etcdserverpb::{Compare, RequestOp, request_op::Request as Op};
 
 #[test]
+fn cuts_long_keys_and_transactions() {
+    let put = PutRequest { key: vec![b'k'; 1 << 20].into(), ..Default::default() };
+    assert_eq!(put_text(&put), format!("key:\"{}\"... ", "k".repeat(KEY_BYTES_MAX)));
+    let success = vec![RequestOp { request: Some(Op::RequestPut(put)) }; 128];
+    let text = txn_text(&TxnRequest { success, ..Default::default() });
+    assert_eq!(text.len(), TXN_BYTES_MAX + "...".len());
+}
+
+#[test]
 fn formats_requests_without_values() {
     let put =
         PutRequest { key: "k\"1".into(), value: "secret".into(), lease: 7, ..Default::default() };
