@@ -17,5 +17,5 @@ pub(crate) const ORDERED: &[(&str, &str)] = &[
         "auto_compaction memory encryption log_retention admin_rpc clock integrity membership \
          election recovery admission region backup status admin diagnosis bootstrap",
     ),
-    ("api", "compute memory grpc http"),
+    ("api", "compute turns memory grpc http"),
 ];

@@ -4,3 +4,4 @@ pub mod compute;
 pub mod grpc;
 pub mod http;
 pub mod memory;
+pub mod turns;

@@ -9,25 +9,39 @@ use std::{
     panic::AssertUnwindSafe,
     pin::Pin,
     sync::{Arc, Mutex},
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::{Duration, Instant},
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use hyper::rt::Executor;
 
+use crate::turns;
+
 /// Time slice for running RPCs before their responses are written.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The hyper executor, which queues the RPCs that a connection starts.
 #[derive(Clone, Default)]
-pub(super) struct Spawner(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+pub(super) struct Spawner(Arc<Mutex<Vec<Call>>>);
+
+/// An RPC, which waits once its connection's turn is over.
+struct Call(BoxFuture<'static, ()>);
+
+impl Future for Call {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        ready!(turns::poll_continue(cx));
+        self.0.as_mut().poll(cx)
+    }
+}
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Spawner {
     fn execute(&self, call: F) {
         // Confine a panic to this RPC, as a task would. The panic hook has already reported it.
-        let call = AssertUnwindSafe(call).catch_unwind().map(drop);
-        self.0.lock().expect(POISONED).push(call.boxed());
+        let call = Box::pin(AssertUnwindSafe(call).catch_unwind().map(drop));
+        self.0.lock().expect(POISONED).push(Call(call));
     }
 }
 
@@ -36,7 +50,7 @@ const POISONED: &str = "lock poisoned";
 /// The in-flight RPCs of a connection, which are dropped with it.
 pub(super) struct InlineExecutor {
     spawner: Spawner,
-    in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
+    in_flight: FuturesUnordered<Call>,
     time_slice: Duration,
 }
 
@@ -59,6 +73,7 @@ impl InlineExecutor {
                 if !self.take_started() && !preempted {
                     return Poll::Pending;
                 }
+                ready!(turns::poll_continue(cx));
             }
         })
         .await
@@ -131,6 +146,21 @@ mod tests {
         }
         assert!(calls.in_flight.is_empty());
         assert_eq!(polled.load(Ordering::Relaxed), 3, "one poll for 16 responses");
+    }
+
+    #[tokio::test]
+    async fn one_poll_ends_after_a_turn_however_many_rpcs_are_ready() {
+        let (spawner, polled) = (Spawner::default(), AtomicUsize::new(0));
+        let started = Arc::new(AtomicUsize::new(0));
+        let calls = (0..100).map(|_| started.clone()).map(|started| async move {
+            started.fetch_add(1, Ordering::Relaxed);
+            std::thread::sleep(TIME_SLICE);
+            std::future::pending::<()>().await;
+        });
+        let connection = std::pin::pin!(connection(&spawner, calls.collect(), &polled));
+        let mut calls = InlineExecutor::new(spawner.clone());
+        assert!(!poll(std::pin::pin!(turns::take_turns(calls.run(connection)))));
+        assert!(started.load(Ordering::Relaxed) <= 5);
     }
 
     #[test]

@@ -30,6 +30,7 @@ use super::{
     stream_tables::StreamTables,
     unparsed::Parsed,
 };
+use crate::turns::take_turns;
 use orrery_concurrency::watch;
 use orrery_requests::{AuditEvent, Auditor, Client};
 use orrery_settings::Settings;
@@ -150,7 +151,7 @@ async fn accept_loop(
     while let Some(accepted) = shutdown.run_until_cancelled(listener.next(&limiter)).await {
         match accepted {
             Ok((socket, slot)) => {
-                connections.spawn(server.clone().connection(socket, slot));
+                connections.spawn(take_turns(Box::pin(server.clone().connection(socket, slot))));
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept connection");

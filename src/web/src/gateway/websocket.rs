@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Arity, Gateway, error::GatewayError, whole_line};
-use orrery_api::{compute, http::Parsed, memory::CallMemory};
+use orrery_api::{compute, http::Parsed, memory::CallMemory, turns::take_turns};
 
 /// Messages read ahead of the RPC. Further messages stay in the socket.
 const READ_AHEAD: usize = 1;
@@ -58,7 +58,7 @@ pub(super) async fn handle(gateway: Arc<Gateway>, request: Request) -> Response 
         .protocols(["Bearer"])
         .read_buffer_size(BUFFER_BYTES)
         .max_message_size(gateway.json_bytes_max)
-        .on_upgrade(move |socket| relay(gateway, call, socket))
+        .on_upgrade(move |socket| take_turns(Box::pin(relay(gateway, call, socket))))
 }
 
 fn forwarded(headers: &HeaderMap) -> HeaderMap {

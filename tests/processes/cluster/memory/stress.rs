@@ -17,7 +17,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::burst::{Burst, Logins, Target};
 use super::{Cgroup, start_in};
-use orrery_proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
+use orrery_proto::{
+    etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
+    mark::{format_time, now_ms},
+};
 use orrery_testkit::{
     http, machine,
     members::{Cluster, Setup},
@@ -80,8 +83,9 @@ async fn random_bursts() {
         Vec::from_iter(targets.by_ref().take(MIXED_BURSTS).map(draw))
     });
     let rounds = rounds.enumerate().skip(option("ROUND", 0));
-    for (round, bursts) in rounds.take_while(|_| Instant::now() < end) {
-        bursts.iter().for_each(|burst| println!("round {round}: {burst}"));
+    for (round, bursts) in rounds.take_while(|_| Instant::now() < end && !light.is_finished()) {
+        let time = format_time(now_ms());
+        bursts.iter().for_each(|burst| println!("{time} round {round}: {burst}"));
         join_all(bursts.iter().map(|burst| burst.run(&cluster, &logins))).await;
         assert!(groups.iter().all(|group| !group.has_killed()), "these bursts caused an OOM kill");
         let peak = |member| machine::peak_resident_bytes(cluster.pid(member)) >> 20;
@@ -140,7 +144,7 @@ async fn light_client(endpoint: &str, end: Instant) -> Vec<Result<(), String>> {
     };
     tokio::select! {
         outcomes = requests => outcomes,
-        () = renew => panic!("the lease is lost"),
+        () = renew => panic!("the lease of the client of {endpoint} is lost"),
     }
 }
 
