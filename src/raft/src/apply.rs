@@ -69,6 +69,10 @@ use orrery_watch_hub::{Batch, WatchHub};
 /// Maximum command bytes per write, which bounds the memory of a batch.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
+/// Time after which a batch is written without its remaining entries. The applied index must keep
+/// advancing through costly entries, or the member would count as stalled and give up leadership.
+const PART_TIME_MAX: Duration = Duration::from_millis(20);
+
 /// An applied entry and its result.
 #[derive(Debug)]
 pub struct Outcome {
@@ -215,7 +219,10 @@ impl Applier {
         let start = Instant::now();
         let is_idle = entries.iter().all(is_closed_timestamp);
         let timer = ApplyTimer::begin(entries);
-        let mut applied = self.machine.apply_part(rest).map_err(io::Error::other)?;
+        // tokio's clock, which a simulation controls.
+        let end = tokio::time::Instant::now() + PART_TIME_MAX;
+        let is_late = || tokio::time::Instant::now() >= end;
+        let mut applied = self.machine.apply_part(rest, &is_late).map_err(io::Error::other)?;
         kinds.truncate(kinds.len() - rest.len());
         let last = kinds[kinds.len() - 1].0;
         debug_assert_eq!(self.machine.position().applied, Some(last), "invariant 2");

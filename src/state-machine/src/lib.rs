@@ -250,17 +250,19 @@ impl StateMachine {
         Ok(self.apply_up_to(entries, i64::MAX)?.0)
     }
 
-    /// Applies the first of `entries`, and those after it until they have changed many keys. The
-    /// results hold those keys, so a caller that drops them needs no memory for all `entries`.
+    /// Applies the first of `entries`, and those after it until they have changed many keys or
+    /// `is_late` returns true. The results hold those keys, so a caller that drops them needs no
+    /// memory for all `entries`.
     ///
     /// # Errors
     /// Same as [`StateMachine::apply`].
     pub fn apply_part(
         &mut self,
         entries: &mut std::vec::IntoIter<Entry>,
+        is_late: &dyn Fn() -> bool,
     ) -> Result<Vec<ApplyResult>, orrery_storage::Error> {
         let mut applied = Vec::with_capacity(entries.len());
-        self.apply_batch(entries, i64::MAX, &mut applied)?;
+        self.apply_batch(entries, i64::MAX, is_late, &mut applied)?;
         Ok(applied)
     }
 
@@ -275,7 +277,7 @@ impl StateMachine {
         let mut entries = entries.into_iter();
         while entries.len() > 0 {
             let written = applied.len();
-            if !self.apply_batch(&mut entries, limit, &mut applied)? {
+            if !self.apply_batch(&mut entries, limit, &|| false, &mut applied)? {
                 let end = applied.len();
                 applied.truncate(written);
                 return Ok((applied, Some(end)));
@@ -285,11 +287,13 @@ impl StateMachine {
     }
 
     /// Applies entries up to the next bulk deletion, which slows each later lookup in its batch,
-    /// or up to [`BATCH_EVENTS_MAX`]. Returns false, and writes nothing, if one exceeds `limit`.
+    /// up to [`BATCH_EVENTS_MAX`], or until `is_late`. Returns false, and writes nothing, if one
+    /// exceeds `limit`.
     fn apply_batch(
         &mut self,
         entries: &mut std::vec::IntoIter<Entry>,
         limit: i64,
+        is_late: &dyn Fn() -> bool,
         applied: &mut Vec<ApplyResult>,
     ) -> Result<bool, orrery_storage::Error> {
         let snapshot = self.storage.snapshot();
@@ -303,7 +307,11 @@ impl StateMachine {
         let mut auditing = self.auditing;
         let mut last = entries.as_slice()[0].id;
         let mut events = 0;
+        let count = entries.len();
         while !batch.has_bulk_deletion() && events < BATCH_EVENTS_MAX {
+            if (1..count).contains(&entries.len()) && is_late() {
+                break;
+            }
             let Some(entry) = entries.next() else { break };
             last = entry.id;
             let meter = accounting.meter();

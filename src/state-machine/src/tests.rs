@@ -459,7 +459,7 @@ fn persists_position_with_every_entry() {
 }
 
 #[test]
-fn part_ends_after_many_changed_keys() {
+fn part_ends_after_many_changed_keys_or_when_it_is_late() {
     let entry = |index: u64| {
         let put = |key| PutRequest { key: format!("{key}").into(), ..PutRequest::default() };
         let put = |key| RequestOp { request: Some(Request::RequestPut(put(key))) };
@@ -469,8 +469,8 @@ fn part_ends_after_many_changed_keys() {
     };
     let mut machine = Machine::new().machine;
     let mut entries = Vec::from_iter((1..=20).map(entry)).into_iter();
-    for (results, applied) in [(16, 16), (4, 20)] {
-        assert_eq!(machine.apply_part(&mut entries).unwrap().len(), results);
+    for (is_late, results, applied) in [(false, 16, 16), (true, 1, 17), (false, 3, 20)] {
+        assert_eq!(machine.apply_part(&mut entries, &|| is_late).unwrap().len(), results);
         assert_eq!(machine.position().applied.unwrap().index, applied);
     }
 }

@@ -31,8 +31,8 @@ const POINT_READS_MAX: usize = 3;
 /// The cost of deleting all keys of a store is at most this many times its size.
 const DELETION_FACTOR: usize = 4;
 
-/// The scans of all unapplied writes of this member may take this many milliseconds. Apply works
-/// through a batch of them without a break, and a long one would count as a stalled disk.
+/// The scans of all unapplied writes of this member may take this many milliseconds. Every later
+/// write, of any client, waits for them.
 const SCAN_MILLIS_MAX: u32 = 100;
 
 /// Time for which a write waits for its part of that.
@@ -167,8 +167,11 @@ impl WriteCost {
             deletion +=
                 view.deletion_bytes(range, limits::deletion_bytes().saturating_sub(deletion))?;
         }
-        let compares = TxnRequest { compare: self.compares.clone(), ..TxnRequest::default() };
-        view.txn_with(&compares, &mut |_| Ok(RangeResponse::default()))?;
+        // One at a time: a failed comparison would skip those of nested transactions.
+        for compare in &self.compares {
+            let txn = TxnRequest { compare: vec![compare.clone()], ..TxnRequest::default() };
+            view.txn_with(&txn, &mut |_| Ok(RangeResponse::default()))?;
+        }
         Ok(Measured { response, deletion, time: start.elapsed() })
     }
 }
