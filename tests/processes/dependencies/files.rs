@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use etcd_client::{Txn, TxnOp};
+
 use super::member::{Fault, Member};
 use orrery_testkit::{machine::resident_bytes, members::Setup, wait::until};
 
@@ -33,15 +35,16 @@ async fn tolerates_hung_stderr() {
     tolerates(logging("m0.log").await, Fault::Hung, &expected).await;
 }
 
-/// Each read logs its key, which makes 64 MiB in all.
+/// Each transaction logs 8 KiB of its keys, which makes 64 MiB in all.
 #[tokio::test]
 async fn hung_log_output_holds_bounded_memory() {
     let member = logging("/output").await;
     let mut client = member.cluster.client(0).await;
     member.inject(Fault::Hung);
     let before = resident_bytes(member.cluster.pid(0));
-    for _ in 0..512 {
-        client.get(vec![b'k'; 128 << 10], None).await.unwrap();
+    let reads = Txn::new().and_then(vec![TxnOp::get([0xff; 512], None); 4]);
+    for _ in 0..8192 {
+        client.txn(reads.clone()).await.unwrap();
     }
     let growth = resident_bytes(member.cluster.pid(0)).saturating_sub(before);
     assert!(growth < 40 << 20, "the member grew by {growth} bytes");
