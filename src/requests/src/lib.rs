@@ -29,6 +29,7 @@ pub use error::{Error, RecoveryError, status};
 pub use health::{HealthMonitor, HealthState, Service};
 pub use lease::{Leases, TimeToLive};
 pub use proposal::{Proposer, operation::Operation};
+pub use queue::independently;
 pub use quota::Quota;
 pub use rate_limit::{Charge, Method, Payer, Priority, RateLimiter, RequestCost};
 pub use read::{Freshness, ReadView, Reader, consistency::Consistency, staleness::StalenessBound};
@@ -41,7 +42,7 @@ pub use version::{VersionInfo, downgrade::Downgrades, format_upgrade::FormatUpgr
 
 pub use orrery_storage::{
     metering::{Meter, measure},
-    yielding,
+    run_time, yielding,
 };
 pub use orrery_tables::membership::{Labels, Role};
 pub use orrery_watch_hub::{Session as WatchSession, WatchHub, WatchStats};

@@ -11,6 +11,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
+use orrery_storage::join_task;
 
 /// Adds `request` to `queue`. Creates a task and a timer only if the queue is full.
 ///
@@ -35,11 +36,10 @@ pub(crate) async fn enqueue<T: Send + 'static>(
 }
 
 /// Starts `work`, which goes on while the returned future is not polled, until that is dropped.
-pub(crate) fn independently<T: Send + 'static>(
-    work: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> impl Future<Output = Result<T, Error>> {
-    let task = AbortOnDropHandle::new(tokio::spawn(work));
-    async { task.await.map_err(|_| Error::Stopped)? }
+pub fn independently<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> impl Future<Output = T> {
+    join_task(AbortOnDropHandle::new(tokio::spawn(work)))
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ mod off_thread;
 pub mod perf_counters;
 mod raw_iterator;
 mod read_point;
+mod scan_turns;
 mod scope;
 mod sizes;
 mod snapshot;
@@ -74,7 +75,7 @@ pub use scope::Scope;
 pub use snapshot::Snapshot;
 pub use transfer::{CHUNK_BYTES, Export, Import};
 pub use verify::take_corruption_flag;
-pub use yield_cpu::{no_yield_if, yielding};
+pub use yield_cpu::{no_yield_if, run_time, yielding};
 
 /// A handle to the open store. Cheap to clone.
 #[derive(Clone)]

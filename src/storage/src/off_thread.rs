@@ -26,8 +26,8 @@ pub async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     join_task(task::spawn_blocking(move || panics::inherit(is_contained, || yielding(work)))).await
 }
 
-/// Returns a task's result or resumes its panic. The task must never be aborted.
-pub async fn join_task<T>(task: task::JoinHandle<T>) -> T {
+/// Returns a task's result or resumes its panic. The task must not be aborted meanwhile.
+pub async fn join_task<T>(task: impl Future<Output = Result<T, task::JoinError>>) -> T {
     match task.await {
         Ok(value) => value,
         Err(error) => match error.try_into_panic() {

@@ -17,7 +17,10 @@ use std::{
 
 use rocksdb::{DB, properties};
 
-use super::{Sizes, column_families::Families, live_size::LiveSize, tables::Table};
+use super::{
+    Error, Sizes, column_families::Families, engine::engine_error, live_size::LiveSize,
+    tables::Table,
+};
 
 /// Bytes written between samples of the running totals, which determines the precision.
 const SAMPLE_BYTES: u64 = 4 << 10;
@@ -118,10 +121,12 @@ impl DbStats<'_> {
     }
 
     /// Returns the uncompressed size of the index blocks of the default column family.
-    pub(super) fn key_index_bytes(self) -> usize {
+    pub(super) fn key_index_bytes(self) -> Result<usize, Error> {
         let text = self.db.property_value(properties::AGGREGATED_TABLE_PROPERTIES);
-        let text = text.ok().flatten().unwrap_or_default();
-        property(&text, "index block size").try_into().unwrap_or(usize::MAX)
+        let text = text.map_err(engine_error)?;
+        // RocksDB returns no text if it cannot read a file's properties.
+        let text = text.ok_or_else(|| Error::Engine("cannot read the table properties".into()))?;
+        Ok(property(&text, "index block size").try_into().unwrap_or(usize::MAX))
     }
 
     fn file_stats(self) -> RowStats {

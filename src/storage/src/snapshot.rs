@@ -49,6 +49,7 @@ pub struct Snapshot {
     latest: Weak<ReadPointCache>,
     /// Allocated lazily, because few reads can be cancelled.
     cancelled: OnceLock<Arc<AtomicBool>>,
+    caches_counts: bool,
 }
 
 /// Cancels reads of its snapshot when dropped. See [`Snapshot::cancel_on_drop`].
@@ -71,7 +72,7 @@ impl ReadPoint {
 
 impl Snapshot {
     pub(super) fn new(point: Arc<ReadPoint>, scope: Scope, latest: Weak<ReadPointCache>) -> Self {
-        Snapshot { point, scope, latest, cancelled: OnceLock::new() }
+        Snapshot { point, scope, latest, cancelled: OnceLock::new(), caches_counts: true }
     }
 
     /// Invalidates the shared read point after a write, so that new snapshots see the write.
@@ -89,15 +90,20 @@ impl Snapshot {
     /// Flushes the store, and returns the current size of RocksDB's index of its keys.
     ///
     /// # Errors
-    /// Fails if the flush does.
+    /// Fails if RocksDB does.
     pub fn measure_key_index(&self) -> Result<usize, Error> {
         self.generation().flush()?;
-        Ok(self.generation().stats().key_index_bytes())
+        self.generation().stats().key_index_bytes()
     }
 
     /// Returns another snapshot of the same state.
     pub fn share(&self) -> Snapshot {
         Snapshot::new(self.point.clone(), self.scope, self.latest.clone())
+    }
+
+    /// Like [`Snapshot::share`], but each count scans its keys, as it does in apply.
+    pub fn share_uncached(&self) -> Snapshot {
+        Snapshot { caches_counts: false, ..self.share() }
     }
 
     /// Returns the store's scope.
@@ -161,7 +167,7 @@ impl Snapshot {
     /// Returns the CRC32C of all rows and their lengths, in key order.
     pub fn checksum(&self) -> Result<u32, Error> {
         let mut export = self.export();
-        export.by_ref().try_for_each(|chunk| chunk.map(drop))?;
+        export.by_ref().try_for_each(|chunk| self.yield_point().and(chunk.map(drop)))?;
         Ok(export.checksum())
     }
 
@@ -281,6 +287,6 @@ impl Rows for Snapshot {
     }
 
     fn key_counts(&self) -> Option<&KeyCountCache> {
-        Some(&self.generation().key_counts)
+        self.caches_counts.then(|| &self.generation().key_counts)
     }
 }

@@ -6,17 +6,16 @@
 //! effect, but could preempt a thread that holds a RocksDB lock, and starve it on a busy machine.
 //!
 //! Clients can start hundreds of scans, and a heartbeat that waited for a slice of each at every
-//! handoff would cause an election. Beyond a few per core, scans therefore sleep between slices.
+//! handoff would cause an election. Beyond two per core, scans therefore sleep until their [`Turn`].
 
 use std::{
     cell::Cell,
-    sync::{
-        LazyLock,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
+    sync::LazyLock,
     thread,
     time::{Duration, Instant},
 };
+
+use crate::scan_turns::{Turn, Turns};
 
 /// Bounds on the run time between yields.
 const SLICE_MIN: Duration = Duration::from_micros(100);
@@ -29,36 +28,34 @@ const WAIT_PER_SLICE: u32 = 4;
 /// Steps between clock reads. A clock read costs about as much as a step.
 const STEPS_PER_CHECK: u32 = 8;
 
-/// The longest sleep between slices. Scans that wait for a hung disk count as running.
-const SLEEP_MAX: Duration = Duration::from_millis(200);
+/// The run time up to which a scan counts as short.
+const SHORT_MAX: Duration = Duration::from_millis(5);
 
-/// The number of scans that may be awake at once, on average. Fewer would leave cores idle.
-static AWAKE_MAX: LazyLock<u32> =
-    LazyLock::new(|| 4 * thread::available_parallelism().map_or(1, |cores| cores.get() as u32));
-
-/// The number of threads whose work has outlasted its first slice.
-static SCANS: AtomicU32 = AtomicU32::new(0);
-
-/// Counts one thread in [`SCANS`] until it is dropped.
-struct Scan;
+/// The turns of all threads whose work has outlasted its first slice. Two per core keep the cores
+/// busy while some scans wait for the disk.
+static TURNS: LazyLock<Turns> =
+    LazyLock::new(|| Turns::new(2 * thread::available_parallelism().map_or(1, usize::from)));
 
 /// The time for which a thread runs before it yields.
 #[derive(Clone, Copy)]
 struct Slice {
     start: Instant,
     length: Duration,
+    /// The time for which the work ran in earlier slices.
+    earlier: Duration,
 }
 
 thread_local! {
     /// This thread's current slice; `None` if yielding is disabled.
     static SLICE: Cell<Option<Slice>> = const { Cell::new(None) };
-    static SCAN: Cell<Option<Scan>> = const { Cell::new(None) };
+    static TURN: Cell<Option<Turn<'static>>> = const { Cell::new(None) };
     static STEPS: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Runs `work` on this thread, yielding periodically between the rows it reads.
 pub fn yielding<T>(work: impl FnOnce() -> T) -> T {
-    with_slice(Some(Slice { start: Instant::now(), length: SLICE_MIN }), work)
+    let first = Slice { start: Instant::now(), length: SLICE_MIN, earlier: Duration::ZERO };
+    with_slice(Some(first), work)
 }
 
 /// Runs `work`, suspending yielding if `is_urgent`.
@@ -70,8 +67,14 @@ fn with_slice<T>(slice: Option<Slice>, work: impl FnOnce() -> T) -> T {
     let prev = SLICE.replace(slice);
     let result = work();
     SLICE.set(prev);
-    SCAN.take();
+    TURN.take();
     result
+}
+
+/// Returns for how long the work of [`yielding`] has run on this thread, without its waits for the
+/// CPU. Zero outside it.
+pub fn run_time() -> Duration {
+    SLICE.get().map_or(Duration::ZERO, |slice| slice.earlier + slice.start.elapsed())
 }
 
 /// Yields if the slice is over. Call between rows with no lock held. No-op outside [`yielding`].
@@ -82,32 +85,13 @@ pub(super) fn maybe_yield() {
     }
     let now = Instant::now();
     if now >= slice.start + slice.length {
-        SCAN.set(Some(SCAN.take().unwrap_or_else(Scan::begin)));
-        match sleep_time(now - slice.start, SCANS.load(Relaxed), *AWAKE_MAX) {
-            Duration::ZERO => thread::yield_now(),
-            time => thread::sleep(time),
-        }
+        let earlier = slice.earlier + (now - slice.start);
+        thread::yield_now();
+        TURN.take();
+        TURN.set(Some(TURNS.wait(earlier > SHORT_MAX)));
         let start = Instant::now();
-        SLICE.set(Some(Slice { start, length: next_slice(start - now) }));
+        SLICE.set(Some(Slice { start, length: next_slice(start - now), earlier }));
     }
-}
-
-impl Scan {
-    fn begin() -> Scan {
-        SCANS.fetch_add(1, Relaxed);
-        Scan
-    }
-}
-
-impl Drop for Scan {
-    fn drop(&mut self) {
-        SCANS.fetch_sub(1, Relaxed);
-    }
-}
-
-/// Returns for how long each of `scans` sleeps after it `ran`, so that `awake_max` are awake.
-fn sleep_time(ran: Duration, scans: u32, awake_max: u32) -> Duration {
-    (ran * scans.saturating_sub(awake_max) / awake_max).min(SLEEP_MAX)
 }
 
 fn next_slice(waited: Duration) -> Duration {
@@ -125,23 +109,17 @@ mod tests {
             let first = SLICE.get().unwrap().start;
             thread::sleep(SLICE_MIN);
             run_steps();
-            assert!(SLICE.get().unwrap().start > first);
+            assert!(SLICE.get().unwrap().start > first && run_time() >= SLICE_MIN);
             let yields = |is_urgent| no_yield_if(is_urgent, || SLICE.get().is_some());
             assert_eq!([true, false].map(yields), [false, true]);
         });
         run_steps();
-        assert!(SLICE.get().is_none() && SCAN.take().is_none());
+        assert!(SLICE.get().is_none() && TURN.take().is_none());
     }
 
     #[test]
     fn slice_grows_with_wait_within_bounds() {
         let slices = [0, 2, 1000].map(|waited| next_slice(Duration::from_millis(waited)));
         assert_eq!(slices, [SLICE_MIN, Duration::from_micros(500), SLICE_MAX]);
-    }
-
-    #[test]
-    fn scans_sleep_in_proportion_to_their_number() {
-        let millis = |scans| sleep_time(Duration::from_millis(2), scans, 8).as_millis();
-        assert_eq!([1, 8, 16, 80, 5000].map(millis), [0, 0, 2, 18, 200]);
     }
 }

@@ -32,8 +32,8 @@ pub const ALLOW_STALE_HEADER: &str = "x-allow-stale";
 /// With that header, root's `NAME:PASSWORD`, because no token can be issued without a quorum.
 pub const LOGIN_HEADER: &str = "x-login-bin";
 
-/// Limits the hashes of the whole store in progress. Each holds several rows in memory, and goes on
-/// after its call is cancelled.
+/// Limits the hashes of the whole store in progress. Each holds several rows in memory, and may go
+/// on after its call is cancelled.
 static HASH_TURNS: Semaphore = Semaphore::const_new(2);
 
 pub(crate) struct Maintenance {
@@ -143,6 +143,7 @@ impl maintenance_server::Maintenance for Maintenance {
         let turn = HASH_TURNS.acquire().await;
         let view = self.reader.view(Freshness::Any).await?;
         let header = self.header.at(view.keys().revision());
+        let _guard = view.keys().snapshot().cancel_on_drop();
         let hash = holding(turn, move || {
             let start = Instant::now();
             let hash = view.checksum()?;

@@ -14,11 +14,10 @@ use futures::executor::block_on;
 use hyper::body::{Body as HttpBody, Bytes, Frame};
 use prost::Message;
 use tokio::{sync::Semaphore, task::JoinHandle, time::timeout};
-use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
 use crate::grpc::status;
-use orrery_requests::{Meter, measure, yielding};
+use orrery_requests::{Meter, independently, measure, yielding};
 use orrery_tables::mvcc;
 
 /// Response size above which encoding costs more than a thread handoff.
@@ -32,31 +31,33 @@ const PERMIT_HOLD_MAX: Duration = Duration::from_millis(5);
 static PAGE_PERMITS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(thread::available_parallelism().map_or(1, usize::from)));
 
-/// Runs `read` on the blocking pool.
+/// Limits the scans of clients to half of tokio's blocking pool. Flushes and log reads need it too.
+static SCAN_THREADS: Semaphore = Semaphore::const_new(256);
+
+/// Runs `read` on the blocking pool, once fewer than [`SCAN_THREADS`] others do.
 ///
-/// The handoff costs about 10 µs, so single-key reads usually run inline instead. Reads queue once
-/// tokio's thread limit is reached.
+/// The handoff costs about 10 µs, so single-key reads usually run inline instead.
 pub(crate) async fn offload<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
-    let read = metered(read);
-    match tokio::task::spawn_blocking(|| yielding(read)).await {
-        Ok(outcome) => Ok(outcome.map_err(orrery_requests::Error::from)?),
-        Err(_) => Err(status::read_panicked()),
-    }
+    holding(SCAN_THREADS.acquire().await, read).await
 }
 
-/// Like [`offload`], and holds `permit` until `read` returns. A read keeps its thread and its
-/// memory even if the call is cancelled.
+/// Runs `read` on the blocking pool, and holds `permit` until it returns. A read keeps its thread
+/// and its memory even if the call is cancelled.
 pub(crate) async fn holding<T: Send + 'static>(
     permit: impl Send + 'static,
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
-    offload(move || {
+    let read = metered(read);
+    let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        read()
-    })
-    .await
+        yielding(read)
+    });
+    match task.await {
+        Ok(outcome) => Ok(outcome.map_err(orrery_requests::Error::from)?),
+        Err(_) => Err(status::read_panicked()),
+    }
 }
 
 /// Like [`offload`], for the next page of a large response, with limited concurrency. If all lists
@@ -65,8 +66,7 @@ pub(crate) async fn next_page<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
     let read = metered(read);
-    // Spawn a task: the caller is polled only while its client reads, so it could pin the permit.
-    let task = tokio::spawn(async {
+    independently(async {
         let permit = PAGE_PERMITS.acquire().await;
         let mut pending = pin!(offload(read));
         let result = timeout(PERMIT_HOLD_MAX, &mut pending).await;
@@ -75,8 +75,8 @@ pub(crate) async fn next_page<T: Send + 'static>(
             Ok(page) => page,
             Err(_) => pending.await,
         }
-    });
-    AbortOnDropHandle::new(task).await.map_err(|_| status::read_panicked())?
+    })
+    .await
 }
 
 /// Attributes the work of `read` to the current request, whichever thread runs it.
@@ -175,6 +175,17 @@ mod tests {
         }
         let other = timeout(Duration::from_mins(1), next_page(|| Ok(7))).await;
         assert_eq!(other.unwrap().unwrap(), 7);
+    }
+
+    #[tokio::test]
+    async fn scans_leave_threads_for_other_work() {
+        let scan = |_| {
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            (release, tokio::spawn(offload(move || Ok(released.recv()))))
+        };
+        let _blocked = Vec::from_iter((0..600).map(scan));
+        let other = tokio::spawn(async { tokio::task::spawn_blocking(|| ()).await });
+        timeout(Duration::from_mins(1), other).await.unwrap().unwrap().unwrap();
     }
 
     #[tokio::test]

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use prost::Message;
 use tokio::time::{Duration, sleep};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     Payer, attribution,
@@ -16,6 +15,7 @@ use super::{
     priority::Priority,
     tenants::Payers,
 };
+use crate::independently;
 use orrery_proto::{
     etcdserverpb::WatchResponse,
     rate_limit::cost::{self, ONE, OpCost},
@@ -68,9 +68,7 @@ impl Metering for Payer {
                 sleep(RETRY).await;
             }
         };
-        // Spawn a task: a stream is polled only while its client reads, so it could block the
-        // queue.
-        AbortOnDropHandle::new(tokio::spawn(acquire)).map(|permit| permit.ok().flatten()).boxed()
+        independently(acquire).boxed()
     }
 
     fn count(&self, responses: &mut dyn Iterator<Item = &WatchResponse>) {

@@ -136,7 +136,11 @@ impl Kv {
                 Err(error) => Ok(Err((memory.refused_bytes.ok_or(error)?, input))),
             };
             let outcome = if is_scan {
-                offload::holding(permit, attempt).await?
+                offload::offload(move || {
+                    let _permit = permit;
+                    attempt()
+                })
+                .await?
             } else {
                 self.point_reads.run(attempt).await?
             };
