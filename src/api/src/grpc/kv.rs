@@ -11,6 +11,7 @@ mod read_memory;
 mod read_only;
 mod reads;
 mod request_log;
+mod scan_time;
 mod unmigrated_keys;
 mod write_memory;
 
@@ -179,8 +180,10 @@ impl Kv {
         let memory = CallMemory::of(request.extensions());
         let delete = request.into_inner();
         let write = pin!(async {
-            let _scans = self.reserve(&memory, WriteCost::of_delete(&delete)).await?;
-            let mut response = self.router.propose(&permit, delete).await?;
+            let scans = self.reserve(&memory, WriteCost::of_delete(&delete)).await?;
+            let result = self.router.propose(&permit, delete).await;
+            scans.release();
+            let mut response = result?;
             self.header.fill(&mut response.header);
             memory.reserve_at_most(2 * response.encoded_len());
             Ok(offload::respond(response))
@@ -201,8 +204,10 @@ impl Kv {
             // A transaction that may write goes through the log, so no consistency level applies.
             let memory = CallMemory::of(request.extensions());
             let txn = request.into_inner();
-            let _scans = self.reserve(&memory, WriteCost::of_txn(&txn)).await?;
-            let mut response = self.router.propose(&permit, txn).await?;
+            let scans = self.reserve(&memory, WriteCost::of_txn(&txn)).await?;
+            let result = self.router.propose(&permit, txn).await;
+            scans.release();
+            let mut response = result?;
             self.header.fill(&mut response.header);
             memory.reserve_at_most(2 * response.encoded_len());
             Ok(offload::respond(response))

@@ -1,18 +1,15 @@
 //! Checks the memory and time that applying a write takes, before it is proposed. Apply cannot wait
 //! or refuse: it builds the response as a whole, and on every member it lists the keys to delete.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    time::timeout,
-};
 use tonic::Status;
 
 use super::{
     Kv, large_response,
     read_memory::{ReadKind, ReadMemory},
+    scan_time::ScanTime,
 };
 use crate::{grpc::refused, memory::CallMemory};
 use orrery_memory::{Refusal, limits};
@@ -20,7 +17,7 @@ use orrery_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest,
     request_op::Request,
 };
-use orrery_requests::{Error, Freshness};
+use orrery_requests::{Error, Freshness, run_time};
 use orrery_state_machine::View;
 use orrery_tables::mvcc;
 use orrery_types::KeyRange;
@@ -30,18 +27,6 @@ const POINT_READS_MAX: usize = 3;
 
 /// The cost of deleting all keys of a store is at most this many times its size.
 const DELETION_FACTOR: usize = 4;
-
-/// The scans of all unapplied writes of this member may take this many milliseconds. Every later
-/// write, of any client, waits for them.
-const SCAN_MILLIS_MAX: u32 = 100;
-
-/// Time for which a write waits for its part of that.
-const SCAN_WAIT_MAX: Duration = Duration::from_secs(5);
-
-static SCAN_MILLIS: Semaphore = Semaphore::const_new(SCAN_MILLIS_MAX as usize);
-
-/// The time that a write's scans take. It must be kept until the write is applied.
-pub(super) type ScanTime = Option<SemaphorePermit<'static>>;
 
 /// What a write may return and delete, in either branch.
 #[derive(Default)]
@@ -53,6 +38,8 @@ pub(super) struct WriteCost {
     deletions: Vec<KeyRange>,
     /// Comparisons of more than one key.
     compares: Vec<Compare>,
+    /// Counts of more than one key.
+    counts: Vec<RangeRequest>,
 }
 
 /// The bytes and the time that a write takes in the current state.
@@ -85,7 +72,9 @@ impl WriteCost {
         self.compares.extend(txn.compare.iter().filter(|it| !it.range_end.is_empty()).cloned());
         for request in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
             match request {
-                Request::RequestRange(range) if range.count_only => {}
+                Request::RequestRange(range) if range.count_only => {
+                    self.counts.extend((!range.range_end.is_empty()).then(|| range.clone()));
+                }
                 Request::RequestRange(range) => self.reads.push(range.clone()),
                 Request::RequestPut(put) => {
                     self.puts.push((put.key.clone(), put.value.len()));
@@ -111,32 +100,22 @@ impl WriteCost {
         self.reads.extend(is_read.then(range));
     }
 
-    /// Returns the number of keys that the reads return at most, or `usize::MAX` if one has no limit.
-    fn keys_max(&self) -> usize {
-        let keys = |read: &RangeRequest| match usize::try_from(read.limit) {
-            _ if read.range_end.is_empty() => 1,
-            Ok(limit @ 1..) => limit,
-            _ => usize::MAX,
-        };
-        self.reads.iter().map(keys).fold(0, usize::saturating_add)
-    }
-
-    /// Returns whether the write works through ranges that it does not return.
-    fn has_other_scans(&self) -> bool {
-        !self.deletions.is_empty() || !self.compares.is_empty()
+    /// Returns whether the write works through a range of keys. A limit does not shorten that,
+    /// since the response counts them all.
+    fn has_scans(&self) -> bool {
+        !(self.deletions.is_empty() && self.compares.is_empty() && self.counts.is_empty())
+            || self.reads.iter().any(|read| !read.range_end.is_empty())
     }
 
     fn read_kind(&self) -> ReadKind {
-        let is_short = !self.has_other_scans()
-            && self.reads.len() <= POINT_READS_MAX
-            && self.reads.iter().all(|read| read.range_end.is_empty());
+        let is_short = !self.has_scans() && self.reads.len() <= POINT_READS_MAX;
         // Only reads with a limit are measured in their order.
         ReadKind::of(is_short, self.reads.iter().filter(|read| read.limit > 0))
     }
 
     /// Stops counting beyond what any call may hold.
     fn measure(&self, state: &View, memory: &mut ReadMemory) -> Result<Measured, mvcc::Error> {
-        let (view, start) = (state.keys(), Instant::now());
+        let (view, start) = (state.keys(), run_time());
         let limit = memory.share().account().call_bytes_max() / 2;
         let mut response = 0;
         for read in &self.reads {
@@ -172,7 +151,13 @@ impl WriteCost {
             let txn = TxnRequest { compare: vec![compare.clone()], ..TxnRequest::default() };
             view.txn_with(&txn, &mut |_| Ok(RangeResponse::default()))?;
         }
-        Ok(Measured { response, deletion, time: start.elapsed() })
+        for count in &self.counts {
+            match view.range(count) {
+                Ok(_) | Err(mvcc::Error::Compacted(_) | mvcc::Error::FutureRevision(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Measured { response, deletion, time: run_time().saturating_sub(start) })
     }
 }
 
@@ -184,9 +169,9 @@ impl Kv {
         cost: WriteCost,
     ) -> Result<ScanTime, Status> {
         // Assuming the largest values costs less than reading them.
-        let largest = cost.keys_max().saturating_mul(2 * self.settings.max_request_bytes);
-        if !cost.has_other_scans() && reserve_if_plenty(memory, largest) {
-            return Ok(None);
+        let largest = cost.reads.len().saturating_mul(2 * self.settings.max_request_bytes);
+        if !cost.has_scans() && reserve_if_plenty(memory, largest) {
+            return Ok(ScanTime::default());
         }
         Box::pin(self.reserve_measured(memory, cost)).await
     }
@@ -203,11 +188,16 @@ impl Kv {
             let stored = stored + cost.puts.iter().map(|put| put.1).sum::<usize>();
             let copies = 2 * cost.reads.len()
                 + cost.compares.len()
+                + cost.counts.len()
                 + DELETION_FACTOR * cost.deletions.len().min(1);
-            if reserve_if_plenty(memory, stored.saturating_mul(copies)) {
-                return Ok(None);
+            let bytes = stored.saturating_mul(copies);
+            if let Some(time) = ScanTime::try_for_bytes(bytes)
+                && reserve_if_plenty(memory, bytes)
+            {
+                return Ok(time.unapplied());
             }
         }
+        let view = View::new(view.keys().snapshot().share_uncached()).map_err(Error::from)?;
         // Metered like any read, so that a rejected request is charged for its scan.
         let measure = |view: &View, cost: &WriteCost, memory: &mut _| cost.measure(view, memory);
         let measured = self.run_read(memory, kind, (view, cost), measure).await?;
@@ -217,21 +207,11 @@ impl Kv {
         }
         memory.reserve_at_most(0);
         // The time of a point read is that of a cache miss, which it has just saved apply.
-        let time =
-            if kind == ReadKind::SingleKeys { None } else { wait_to_scan(measured.time).await? };
+        let time = if kind == ReadKind::SingleKeys { Duration::ZERO } else { measured.time };
+        let time = ScanTime::wait_for(time).await?;
         memory.reserve(2 * measured.response + measured.deletion).await.map_err(refused)?;
-        Ok(time)
+        Ok(time.unapplied())
     }
-}
-
-/// Waits until apply can take a write whose scans take `time`.
-async fn wait_to_scan(time: Duration) -> Result<ScanTime, Error> {
-    let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX).min(SCAN_MILLIS_MAX);
-    if millis == 0 {
-        return Ok(None);
-    }
-    let permit = timeout(SCAN_WAIT_MAX, SCAN_MILLIS.acquire_many(millis)).await;
-    permit.map(Result::ok).map_err(|_| Error::TooManyRequests)
 }
 
 /// Reserves an estimate that is far too high, if no other call can miss that memory.
@@ -243,14 +223,17 @@ fn reserve_if_plenty(memory: &CallMemory, bytes: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use orrery_proto::etcdserverpb::RequestOp;
 
-    #[tokio::test(start_paused = true)]
-    async fn long_scans_wait_for_each_other_and_short_ones_do_not() {
-        let scan = |micros| wait_to_scan(Duration::from_micros(micros));
-        let longest = scan(3_000_000).await.unwrap();
-        assert!(scan(900).await.unwrap().is_none());
-        assert!(matches!(scan(1000).await, Err(Error::TooManyRequests)));
-        drop(longest);
-        let _both = (scan(50_000).await.unwrap(), scan(50_000).await.unwrap());
+    #[test]
+    fn counts_and_limited_reads_of_a_range_are_scans() {
+        let has_scans = |(range_end, count_only): (&'static str, bool)| {
+            let (key, range_end) = ("a".into(), range_end.into());
+            let read = RangeRequest { key, range_end, count_only, limit: 1, ..Default::default() };
+            let success = vec![RequestOp { request: Some(Request::RequestRange(read)) }];
+            WriteCost::of_txn(&TxnRequest { success, ..Default::default() }).has_scans()
+        };
+        let reads = [("", false), ("", true), ("z", false), ("z", true)];
+        assert_eq!(reads.map(has_scans), [false, false, true, true]);
     }
 }
