@@ -41,6 +41,7 @@ pub use uncancelled::{observe, uncancelled};
 pub use version::{VersionInfo, downgrade::Downgrades, format_upgrade::FormatUpgrader};
 
 pub use orrery_storage::{
+    in_turn,
     metering::{Meter, measure},
     run_time, yielding,
 };

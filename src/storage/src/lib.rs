@@ -75,7 +75,7 @@ pub use scope::Scope;
 pub use snapshot::Snapshot;
 pub use transfer::{CHUNK_BYTES, Export, Import};
 pub use verify::take_corruption_flag;
-pub use yield_cpu::{no_yield_if, run_time, yielding};
+pub use yield_cpu::{in_turn, no_yield_if, run_time, yielding};
 
 /// A handle to the open store. Cheap to clone.
 #[derive(Clone)]

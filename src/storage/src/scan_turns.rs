@@ -11,8 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time after which a turn no longer counts. It is far longer than a slice.
-const TURN_MAX: Duration = Duration::from_millis(50);
+/// The time after which a turn no longer counts. It is longer than a seek over many deleted rows.
+const TURN_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Turns {
     count: usize,

@@ -31,8 +31,7 @@ const STEPS_PER_CHECK: u32 = 8;
 /// The run time up to which a scan counts as short.
 const SHORT_MAX: Duration = Duration::from_millis(5);
 
-/// The turns of all threads whose work has outlasted its first slice. Two per core keep the cores
-/// busy while some scans wait for the disk.
+/// Two turns per core keep the cores busy while some scans wait for the disk.
 static TURNS: LazyLock<Turns> =
     LazyLock::new(|| Turns::new(2 * thread::available_parallelism().map_or(1, usize::from)));
 
@@ -56,6 +55,13 @@ thread_local! {
 pub fn yielding<T>(work: impl FnOnce() -> T) -> T {
     let first = Slice { start: Instant::now(), length: SLICE_MIN, earlier: Duration::ZERO };
     with_slice(Some(first), work)
+}
+
+/// Like [`yielding`], but the first slice needs a turn too. For scans that clients start in any
+/// number: one seek over deleted rows can take 100 ms, and never yields.
+pub fn in_turn<T>(work: impl FnOnce() -> T) -> T {
+    TURN.set(Some(TURNS.wait(false)));
+    yielding(work)
 }
 
 /// Runs `work`, suspending yielding if `is_urgent`.
@@ -115,6 +121,14 @@ mod tests {
         });
         run_steps();
         assert!(SLICE.get().is_none() && TURN.take().is_none());
+    }
+
+    #[test]
+    fn scan_of_a_client_holds_a_turn_from_its_start() {
+        let has_turn = || TURN.take().is_some();
+        assert_eq!([yielding(has_turn), in_turn(has_turn)], [false, true]);
+        in_turn(|| ());
+        assert!(!has_turn());
     }
 
     #[test]

@@ -17,7 +17,7 @@ use tokio::{sync::Semaphore, task::JoinHandle, time::timeout};
 use tonic::{Response, Status};
 
 use crate::grpc::status;
-use orrery_requests::{Meter, independently, measure, yielding};
+use orrery_requests::{Meter, in_turn, independently, measure, yielding};
 use orrery_tables::mvcc;
 
 /// Response size above which encoding costs more than a thread handoff.
@@ -40,7 +40,7 @@ static SCAN_THREADS: Semaphore = Semaphore::const_new(256);
 pub(crate) async fn offload<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
-    holding(SCAN_THREADS.acquire().await, read).await
+    holding(SCAN_THREADS.acquire().await, || in_turn(read)).await
 }
 
 /// Runs `read` on the blocking pool, and holds `permit` until it returns. A read keeps its thread
