@@ -180,10 +180,8 @@ impl Kv {
         let memory = CallMemory::of(request.extensions());
         let delete = request.into_inner();
         let write = pin!(async {
-            let scans = self.reserve(&memory, WriteCost::of_delete(&delete)).await?;
-            let result = self.router.propose(&permit, delete).await;
-            scans.release();
-            let mut response = result?;
+            let _scans = self.reserve(&memory, WriteCost::of_delete(&delete)).await?;
+            let mut response = self.router.propose(&permit, delete).await?;
             self.header.fill(&mut response.header);
             memory.reserve_at_most(2 * response.encoded_len());
             Ok(offload::respond(response))
@@ -204,10 +202,8 @@ impl Kv {
             // A transaction that may write goes through the log, so no consistency level applies.
             let memory = CallMemory::of(request.extensions());
             let txn = request.into_inner();
-            let scans = self.reserve(&memory, WriteCost::of_txn(&txn)).await?;
-            let result = self.router.propose(&permit, txn).await;
-            scans.release();
-            let mut response = result?;
+            let _scans = self.reserve(&memory, WriteCost::of_txn(&txn)).await?;
+            let mut response = self.router.propose(&permit, txn).await?;
             self.header.fill(&mut response.header);
             memory.reserve_at_most(2 * response.encoded_len());
             Ok(offload::respond(response))

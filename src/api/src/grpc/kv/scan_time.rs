@@ -16,6 +16,10 @@ const MILLIS_MAX: u32 = 100;
 /// Time for which a write waits for its part of that.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// Measured time stays taken for this many times as long, so that such writes leave apply idle for
+/// most of the time. Other members may need longer for them, and would fall behind.
+const PAUSE_FACTOR: u32 = 2;
+
 /// A low estimate of the stored bytes that a scan covers in a millisecond.
 const BYTES_PER_MILLI: usize = 128 << 10;
 
@@ -25,8 +29,9 @@ static MILLIS: Semaphore = Semaphore::const_new(MILLIS_MAX as usize);
 #[derive(Default)]
 pub(super) struct ScanTime {
     permit: Option<SemaphorePermit<'static>>,
-    time: Duration,
-    is_unapplied: bool,
+    /// How long the part stays taken after it is dropped. That also covers the write of a cancelled
+    /// call, which is still applied.
+    pause: Duration,
 }
 
 impl ScanTime {
@@ -38,35 +43,26 @@ impl ScanTime {
         }
         let permit = timeout(WAIT_MAX, MILLIS.acquire_many(millis)).await;
         let permit = permit.map_err(|_| Error::TooManyRequests)?.ok();
-        Ok(ScanTime { permit, time, is_unapplied: false })
+        let pause = time.max(Duration::from_millis(MILLIS_MAX.into())) * PAUSE_FACTOR;
+        Ok(ScanTime { permit, pause: pause.min(WAIT_MAX / 2) })
     }
 
     /// Takes the time for scanning `bytes`, if that much is free.
     pub(super) fn try_for_bytes(bytes: usize) -> Option<ScanTime> {
         let millis = u32::try_from(bytes / BYTES_PER_MILLI).ok().filter(|it| *it <= MILLIS_MAX)?;
-        let permit = if millis == 0 { None } else { Some(MILLIS.try_acquire_many(millis).ok()?) };
-        Some(ScanTime { permit, time: Duration::from_millis(millis.into()), is_unapplied: false })
-    }
-
-    /// Notes that the write is about to be proposed.
-    pub(super) fn unapplied(mut self) -> ScanTime {
-        self.is_unapplied = true;
-        self
-    }
-
-    /// Frees the time, because the write has its result.
-    pub(super) fn release(mut self) {
-        self.is_unapplied = false;
+        Some(ScanTime {
+            permit: Some(MILLIS.try_acquire_many(millis).ok()?),
+            pause: Duration::ZERO,
+        })
     }
 }
 
 impl Drop for ScanTime {
-    /// The write of a cancelled call is still applied, after those that were admitted before it.
     fn drop(&mut self) {
-        if let Some(permit) = self.permit.take().filter(|_| self.is_unapplied) {
-            let time = self.time + Duration::from_millis(MILLIS_MAX.into());
+        let pause = self.pause;
+        if let Some(permit) = self.permit.take().filter(|_| !pause.is_zero()) {
             tokio::spawn(async move {
-                sleep(time).await;
+                sleep(pause).await;
                 drop(permit);
             });
         }
@@ -75,17 +71,21 @@ impl Drop for ScanTime {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn long_scans_wait_for_each_other_and_short_ones_do_not() {
         let scan = |micros| ScanTime::wait_for(Duration::from_micros(micros));
-        let longest = scan(8_000_000).await.unwrap().unapplied();
+        let longest = scan(300_000).await.unwrap();
         assert!(scan(900).await.is_ok() && ScanTime::try_for_bytes(BYTES_PER_MILLI).is_none());
-        drop(longest);
         assert!(matches!(scan(1000).await, Err(Error::TooManyRequests)));
-        scan(100_000).await.unwrap().unapplied().release();
-        let _both = (ScanTime::try_for_bytes(50 * BYTES_PER_MILLI).unwrap(), scan(50_000).await);
-        assert_eq!(MILLIS.available_permits(), 0);
+        drop(longest);
+        let start = Instant::now();
+        let _half = scan(50_000).await.unwrap();
+        assert_eq!(start.elapsed(), Duration::from_millis(600));
+        drop(ScanTime::try_for_bytes(50 * BYTES_PER_MILLI).unwrap());
+        assert_eq!(MILLIS.available_permits(), 50);
     }
 }

@@ -194,7 +194,7 @@ impl Kv {
             if let Some(time) = ScanTime::try_for_bytes(bytes)
                 && reserve_if_plenty(memory, bytes)
             {
-                return Ok(time.unapplied());
+                return Ok(time);
             }
         }
         let view = View::new(view.keys().snapshot().share_uncached()).map_err(Error::from)?;
@@ -210,7 +210,7 @@ impl Kv {
         let time = if kind == ReadKind::SingleKeys { Duration::ZERO } else { measured.time };
         let time = ScanTime::wait_for(time).await?;
         memory.reserve(2 * measured.response + measured.deletion).await.map_err(refused)?;
-        Ok(time.unapplied())
+        Ok(time)
     }
 }
 
