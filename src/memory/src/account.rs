@@ -5,6 +5,7 @@
 //!
 //! | The connection's calls hold | Admitted while the account holds at most |
 //! | --- | --- |
+//! | up to 16 KiB | always: the limit on connections bounds that to 6 MiB |
 //! | up to 64 KiB | 15/16: 90 MiB |
 //! | up to 1/20: 4.8 MiB | 7/8: 84 MiB |
 //! | up to 1/2, or more in one charge; any long response | 3/4: 72 MiB |
@@ -28,6 +29,9 @@ use crate::resident::{Measure, Uncharged};
 
 /// What a light connection holds at most, of each class.
 pub(crate) const LIGHT_BYTES: usize = 64 << 10;
+
+/// One small call. Thousands of light connections could otherwise refuse each other's only one.
+const SMALL_CALL_BYTES: usize = 16 << 10;
 
 /// Enough to read most lists only once, and small compared to a member's other memory use.
 const CACHE_BYTES_MAX: usize = 64 << 20;
@@ -211,6 +215,7 @@ impl Account {
         let of_class = self.charged[class as usize].load(Relaxed) + added;
         let within = |is_within| if is_within { Ok(()) } else { Err(Refusal::Busy) };
         let ceiling = match class {
+            Class::Call if held <= SMALL_CALL_BYTES.min(size / 4096) => return Ok(()),
             Class::Call if held <= LIGHT_BYTES => size / 16 * 15,
             Class::Call if held <= size / 20 => size / 8 * 7,
             Class::Call if held <= size / 2 || held - total <= size / 20 => self.heavy_ceiling(),

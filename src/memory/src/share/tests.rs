@@ -22,7 +22,7 @@ fn exhaust(account: &'static Account, class: Class, bytes: usize) -> Vec<Charge>
 fn heavier_connections_are_refused_earlier() {
     let account = account();
     let mut held = Vec::new();
-    for (bytes, ceiling) in [(6 * MIB, 72), (MIB, 84), (8 * KIB, 90)] {
+    for (bytes, ceiling) in [(6 * MIB, 72), (MIB, 84), (32 * KIB, 90)] {
         held.push(exhaust(account, Class::Call, bytes));
         assert_eq!(account.usage().used_bytes, ceiling * MIB);
     }
@@ -30,6 +30,9 @@ fn heavier_connections_are_refused_earlier() {
         held.push(exhaust(account, class, 16 * KIB));
     }
     assert_eq!(account.usage().used_bytes, 96 * MIB);
+    let share = Share::new(account);
+    held.push(vec![share.charge(Class::Call, 16 * KIB).unwrap()]);
+    assert!(share.charge(Class::Call, 1).is_err());
     drop(held);
     assert_eq!(account.usage().used_bytes, 0);
 }
