@@ -345,6 +345,7 @@ pub(crate) mod tests {
     fn only_essential_calls_get_the_reserve() {
         let share = share();
         let _others = exhaust(&share);
+        let _first = CallMemory::open(&share, Priority::Normal, 0).unwrap();
         assert_eq!(CallMemory::open(&share, Priority::Normal, 0).err(), Some(Refusal::Busy));
         let renewals = CallMemory::open(&share, Priority::Essential, 0).unwrap();
         renewals.make_lasting(0).unwrap();

@@ -124,7 +124,7 @@ mod tests {
         let shortage = async {
             sleep(Duration::from_secs(1)).await;
             let _others = exhaust(call.share());
-            call.charge(1).unwrap_err();
+            call.charge(32 << 10).unwrap_err();
         };
         assert_eq!(tokio::join!(time_to_failure(&call), shortage).0, Some(STALL_TIME));
         call.make_lasting(0).unwrap();

@@ -183,6 +183,7 @@ mod tests {
     async fn renews_two_leases_at_a_time_without_memory() {
         let share = share();
         let _others = exhaust(&share);
+        let _small_call = share.charge(orrery_memory::Class::Call, 16 << 10).unwrap();
         let start = tokio::time::Instant::now();
         let replies = numbered(stream::iter(1..=100).map(Ok), share);
         let expected = Vec::from_iter((1..=100).map(|id| Ok((id, id - 1))));
