@@ -10,6 +10,7 @@ mod drain;
 mod executor;
 mod first_catch_up;
 mod go_away;
+mod hang_up;
 mod listener;
 mod read_ahead;
 mod request_body;

@@ -1,4 +1,5 @@
-//! Tests of `--max-request-bytes` and `--max-txn-ops`: the exact limits and error messages.
+//! Tests of `--max-request-bytes` and `--max-txn-ops`: the exact limits and error messages. Also
+//! that a client which has left holds no part of a limit.
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -12,9 +13,17 @@ use orrery_proto::{
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use prost::Message;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 use tonic::{Code, Status, transport::Channel};
 
-use orrery_testkit::members::{Cluster, Setup};
+use orrery_testkit::{
+    http,
+    members::{Cluster, Setup},
+    wait::{expect, until},
+};
 
 const REQUEST_BYTES_MAX: usize = 100_000;
 
@@ -201,4 +210,24 @@ async fn enforces_max_txn_ops() {
         };
         check(&format!("case {number}"), outcome(kv.txn(txn).await), code, text);
     }
+}
+
+#[tokio::test]
+async fn watch_before_a_pipelined_request_ends_with_its_client() {
+    let cluster = Setup::new(1).start().await;
+    let address = cluster.client_address(0);
+    let watchers = async |expected: f64| {
+        let count = http::metric(address, "etcd_debugging_mvcc_watcher_total").await;
+        expect(count == expected, count)
+    };
+    let body = r#"{"create_request":{"key":"YQ=="}}"#;
+    let length = body.len();
+    let request =
+        format!("POST /v3/watch HTTP/1.1\r\nhost: m0\r\ncontent-length: {length}\r\n\r\n{body}");
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    socket.write_all(request.repeat(2).as_bytes()).await.unwrap();
+    assert!(socket.read(&mut [0; 4096]).await.unwrap() > 0);
+    until("the watcher", async || watchers(1.0).await).await;
+    drop(socket);
+    until("the watcher's end", async || watchers(0.0).await).await;
 }

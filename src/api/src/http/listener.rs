@@ -8,7 +8,10 @@ use std::{
 use socket2::SockRef;
 use tokio::net::{TcpListener, UnixListener};
 
-use super::connection_limit::{ConnectionLimiter, Slot};
+use super::{
+    connection_limit::{ConnectionLimiter, Slot},
+    hang_up::WatchedSocket,
+};
 use orrery_net::Stream;
 
 /// The kernel queues at most this many bytes that the client has no room for. By default it takes
@@ -57,7 +60,7 @@ impl Listener {
                     IpAddr::V4(ip) => SocketAddr::from((ip, addr.port())),
                     IpAddr::V6(_) => addr,
                 };
-                Ok(Socket { stream: Box::new(socket), addr: Some(addr) })
+                Ok(Socket { stream: Box::new(WatchedSocket::new(socket)), addr: Some(addr) })
             }
             Listener::Unix(listener) => {
                 Ok(Socket { stream: Box::new(listener.accept().await?.0), addr: None })
