@@ -51,7 +51,7 @@ pub use {retained::RetainedHistory, stream::reasons::DUPLICATE_ID, watcher::INVA
 use crate::{
     feed::{Feed, FeedLimits, Gap},
     history::History,
-    registry::{Registry, StreamId},
+    registry::{Registry, RoutingLimits, StreamId},
     responses::ResponseLimits,
     stream::Stream,
 };
@@ -105,6 +105,7 @@ type OpenHistory = Box<dyn Fn() -> Result<Box<dyn History>, mvcc::Error> + Send 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     feed: FeedLimits,
+    routing: RoutingLimits,
     /// Maximum bytes of stored versions scanned per history read.
     read_bytes: usize,
     responses: ResponseLimits,
@@ -114,6 +115,7 @@ pub(crate) struct Limits {
 
 /// - 4,096 batches are 0.2 s at 20,000 writes per second, so a stream whose task is delayed that
 ///   long stays synced. 4 MiB bounds the values that a stalled stream keeps in memory.
+/// - 200,000 matches take some tens of milliseconds, which does not count as falling behind.
 /// - Reading and matching 512 KiB takes a few milliseconds, during which synced watchers on the
 ///   same stream wait.
 /// - etcd buffers up to 128 single-revision responses per stream before it batches up to 1,000
@@ -125,6 +127,7 @@ pub(crate) struct Limits {
 ///   they must not starve the rest of the server.
 const LIMITS: Limits = Limits {
     feed: FeedLimits { batches: 4096, bytes: 4 << 20 },
+    routing: RoutingLimits { per_key: 32, extra: 200_000 },
     read_bytes: 512 << 10,
     responses: ResponseLimits {
         unbatched: 128,
@@ -159,14 +162,21 @@ impl WatchHub {
     }
 
     /// Publishes batches in revision order. The apply loop calls this after writing them. Never
-    /// blocks on a stream: a slow stream reads the store instead.
+    /// blocks on a stream: a slow stream reads the store instead, as all do if routing the batches
+    /// takes too long.
     pub fn publish(&self, batches: Vec<Batch>) {
         let mut registry = self.registry();
+        let Limits { feed, mut routing, .. } = self.inner.limits;
+        let Some(through) = batches.last().map(|batch| batch.revision) else { return };
         for batch in batches {
-            let revision = batch.revision;
-            registry.publish(batch, self.inner.limits.feed);
-            self.inner.head.store(revision.get(), Ordering::Release);
+            let from = batch.revision;
+            if !registry.publish(batch, feed, &mut routing) {
+                registry.add_gap(Gap { from, through });
+                break;
+            }
+            self.inner.head.store(from.get(), Ordering::Release);
         }
+        self.inner.head.store(through.get(), Ordering::Release);
     }
 
     /// Makes every watcher catch up from the store, starting at its own next revision. Called after

@@ -16,6 +16,16 @@ use orrery_types::KeyRange;
 /// Member-local stream id; never reused.
 pub(crate) type StreamId = u64;
 
+/// Bounds the time that apply spends on routing. A member whose clients all watch the same keys
+/// would otherwise fall behind the others.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RoutingLimits {
+    /// Matches of each key that are not counted.
+    pub(crate) per_key: usize,
+    /// Further matches, for all revisions that are published together.
+    pub(crate) extra: usize,
+}
+
 #[derive(Default)]
 pub(crate) struct Registry {
     next_id: StreamId,
@@ -74,21 +84,34 @@ impl Registry {
         }
     }
 
-    /// Pushes a revision to every stream that watches one of its keys.
-    pub(crate) fn publish(&mut self, batch: Batch, limits: FeedLimits) {
-        fail::fail_point!("event-dropped", |_| ());
+    /// Pushes a revision to every stream that watches one of its keys, and takes that from
+    /// `routing`. Returns false, and pushes nothing, if too little is left.
+    #[must_use]
+    pub(crate) fn publish(
+        &mut self,
+        batch: Batch,
+        limits: FeedLimits,
+        routing: &mut RoutingLimits,
+    ) -> bool {
+        fail::fail_point!("event-dropped", |_| true);
         let mut receivers = BTreeSet::new();
         let mut prev_kv = Vec::with_capacity(batch.events.len());
+        let mut extra = Some(routing.extra);
         batch.events.for_each_key(|key, _| {
-            let mut is_wanted = false;
+            let Some(left) = extra else { return };
+            let (mut is_wanted, mut matches) = (false, 0_usize);
             self.interests.for_each_match(key, |interest| {
                 receivers.insert(interest.stream);
                 is_wanted |= interest.prev_kv;
+                matches += 1;
             });
+            extra = left.checked_sub(matches.saturating_sub(routing.per_key));
             prev_kv.push(is_wanted);
         });
+        let Some(extra) = extra else { return false };
+        routing.extra = extra;
         if receivers.is_empty() {
-            return;
+            return true;
         }
         // A revision must not be kept from its watchers by its own size.
         let pressure = orrery_memory::pressure();
@@ -99,6 +122,7 @@ impl Registry {
                 subscriber.feed.push(&shared, limits, pressure);
             }
         }
+        true
     }
 
     /// Notifies all streams of revisions that bypassed their queues.

@@ -289,7 +289,8 @@ mod tests {
             ready_bytes: 1000,
             fan_out: 1,
         };
-        let hub = store.hub_with(Limits { feed, read_bytes: 1000, responses, reads: 2 });
+        let hub =
+            store.hub_with(Limits { feed, read_bytes: 1000, responses, reads: 2, ..crate::LIMITS });
         let mut readers = Vec::new();
         for _ in 0..4 {
             let mut session = watch_all(&hub).await;
@@ -320,6 +321,24 @@ mod tests {
         writer.join().unwrap();
         let stats = hub.stats();
         assert_eq!((stats.streams, stats.watchers, stats.unsynced), (0, 0, 0));
+    }
+
+    #[tokio::test]
+    async fn revisions_beyond_the_routing_limit_are_read_from_the_store() {
+        let (store, routing) = (MemStore::default(), crate::RoutingLimits { per_key: 1, extra: 2 });
+        let hub = store.hub_with(Limits { routing, ..crate::LIMITS });
+        let sessions = [watch_all(&hub).await, watch_all(&hub).await];
+        hub.publish((0..5).filter_map(|_| store.write(&[("k", Some("value"))])).collect());
+        assert_eq!((hub.stats().pending_events, hub.head().get()), (4, 6));
+        for mut session in sessions {
+            let mut revisions = Vec::new();
+            while revisions.len() < 5 {
+                let events = session.next_response().await.unwrap().events;
+                revisions
+                    .extend(events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision));
+            }
+            assert_eq!(revisions, [2, 3, 4, 5, 6]);
+        }
     }
 
     #[tokio::test]

@@ -6,6 +6,7 @@ use orrery_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
 
 pub(super) const LIMITS: Limits = Limits {
     feed: FeedLimits { batches: 2, bytes: 1 << 20 },
+    routing: crate::LIMITS.routing,
     read_bytes: 1 << 20,
     responses: crate::LIMITS.responses,
     reads: 1,

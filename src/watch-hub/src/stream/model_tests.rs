@@ -97,11 +97,14 @@ fn limits() -> impl Strategy<Value = Limits> {
             fan_out: revisions,
         },
     );
-    (feed, 1usize..200, responses).prop_map(|(feed, read_bytes, responses)| Limits {
-        feed,
-        read_bytes,
-        responses,
-        reads: 1,
+    (feed, 1usize..200, responses, 0usize..20).prop_map(|(feed, read_bytes, responses, extra)| {
+        Limits {
+            routing: crate::RoutingLimits { per_key: 0, extra },
+            feed,
+            read_bytes,
+            responses,
+            reads: 1,
+        }
     })
 }
 
