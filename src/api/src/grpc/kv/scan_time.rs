@@ -11,7 +11,12 @@ use tokio::{
 use orrery_requests::Error;
 
 /// The time that all unapplied writes may take. A longer one is admitted alone.
-const MILLIS_MAX: u32 = 100;
+const TIME_MAX: Duration = Duration::from_millis(100);
+
+/// The time of one permit. A shorter write, such as that of a lock, never waits.
+const UNIT: Duration = Duration::from_micros(100);
+
+const UNITS_MAX: u32 = (TIME_MAX.as_micros() / UNIT.as_micros()) as u32;
 
 /// Time for which a write waits for its part of that.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -20,10 +25,10 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// most of the time. Other members may need longer for them, and would fall behind.
 const PAUSE_FACTOR: u32 = 2;
 
-/// A low estimate of the stored bytes that a scan covers in a millisecond.
-const BYTES_PER_MILLI: usize = 128 << 10;
+/// A low estimate of the stored bytes that a scan covers in a [`UNIT`].
+const BYTES_PER_UNIT: usize = 12 << 10;
 
-static MILLIS: Semaphore = Semaphore::const_new(MILLIS_MAX as usize);
+static UNITS: Semaphore = Semaphore::const_new(UNITS_MAX as usize);
 
 /// A write's part of the time, which it keeps until it is applied.
 #[derive(Default)]
@@ -37,23 +42,20 @@ pub(super) struct ScanTime {
 impl ScanTime {
     /// Waits until apply can take a write whose scans take `time`.
     pub(super) async fn wait_for(time: Duration) -> Result<ScanTime, Error> {
-        let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX).min(MILLIS_MAX);
-        if millis == 0 {
+        let units = (time.min(TIME_MAX).as_micros() / UNIT.as_micros()) as u32;
+        if units == 0 {
             return Ok(ScanTime::default());
         }
-        let permit = timeout(WAIT_MAX, MILLIS.acquire_many(millis)).await;
+        let permit = timeout(WAIT_MAX, UNITS.acquire_many(units)).await;
         let permit = permit.map_err(|_| Error::TooManyRequests)?.ok();
-        let pause = time.max(Duration::from_millis(MILLIS_MAX.into())) * PAUSE_FACTOR;
+        let pause = time.max(TIME_MAX) * PAUSE_FACTOR;
         Ok(ScanTime { permit, pause: pause.min(WAIT_MAX / 2) })
     }
 
     /// Takes the time for scanning `bytes`, if that much is free.
     pub(super) fn try_for_bytes(bytes: usize) -> Option<ScanTime> {
-        let millis = u32::try_from(bytes / BYTES_PER_MILLI).ok().filter(|it| *it <= MILLIS_MAX)?;
-        Some(ScanTime {
-            permit: Some(MILLIS.try_acquire_many(millis).ok()?),
-            pause: Duration::ZERO,
-        })
+        let units = u32::try_from(bytes / BYTES_PER_UNIT).ok().filter(|it| *it <= UNITS_MAX)?;
+        Some(ScanTime { permit: Some(UNITS.try_acquire_many(units).ok()?), pause: Duration::ZERO })
     }
 }
 
@@ -79,13 +81,13 @@ mod tests {
     async fn long_scans_wait_for_each_other_and_short_ones_do_not() {
         let scan = |micros| ScanTime::wait_for(Duration::from_micros(micros));
         let longest = scan(300_000).await.unwrap();
-        assert!(scan(900).await.is_ok() && ScanTime::try_for_bytes(BYTES_PER_MILLI).is_none());
-        assert!(matches!(scan(1000).await, Err(Error::TooManyRequests)));
+        assert!(scan(90).await.is_ok() && ScanTime::try_for_bytes(BYTES_PER_UNIT).is_none());
+        assert!(matches!(scan(100).await, Err(Error::TooManyRequests)));
         drop(longest);
         let start = Instant::now();
         let _half = scan(50_000).await.unwrap();
         assert_eq!(start.elapsed(), Duration::from_millis(600));
-        drop(ScanTime::try_for_bytes(50 * BYTES_PER_MILLI).unwrap());
-        assert_eq!(MILLIS.available_permits(), 50);
+        drop(ScanTime::try_for_bytes(500 * BYTES_PER_UNIT).unwrap());
+        assert_eq!(UNITS.available_permits(), 500);
     }
 }
