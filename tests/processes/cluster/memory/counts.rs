@@ -44,8 +44,9 @@ async fn keys_of_one_deletion_or_lease() {
         client.put(long_key(number), "", Some(PutOptions::new().with_lease(lease))).await
     };
     assert_eq!(admitted("keys on one lease: the limit is 48 MiB", attach).await, 6);
+    // Enough to exceed the limit of a deletion, but not that of long keys.
     for number in [100, 101] {
-        client.put(long_key(number), "", None).await.unwrap();
+        client.put(&long_key(number)[..700_000], "", None).await.unwrap();
     }
     let all = || Some(DeleteOptions::new().with_prefix());
     let delete = async |_| client.delete("/", all()).await;

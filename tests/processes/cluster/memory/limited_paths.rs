@@ -101,7 +101,8 @@ async fn concurrent_writes_with_large_responses_and_their_replay() {
         let read = TxnOp::get("/", Some(GetOptions::new().with_prefix()));
         let mut client = member.client().await.kv_client().max_decoding_message_size(usize::MAX);
         let result = client.txn(Txn::new().and_then([TxnOp::put("k", "", None), read])).await;
-        result.inspect_err(|e| assert!(e.to_string().contains("does not fit"), "{e}")).is_ok()
+        // For its memory, or for the time that it takes to apply.
+        result.inspect_err(|e| assert!(e.to_string().contains("too many requests"), "{e}")).is_ok()
     };
     let mut written = 0;
     while written < 12 {
